@@ -207,7 +207,7 @@ fn deployment_groups(catalog: &Catalog, record: &DeploymentRecord) -> Option<Vec
         let mut spec = (*group.spec).clone();
         if name == ProcessType::RELEASE {
             spec.restart = RestartPolicy::Never;
-            // No quota counts it, so it gets little and serves nothing.
+            // A quota counts only its limit of memory, so it reserves little and serves nothing.
             reserve_little(&mut spec);
             spec.ports.clear();
             group.kind = GroupKind::Batch {

@@ -197,6 +197,9 @@ pub struct ProcessResources {
 }
 
 impl ProcessResources {
+    /// The memory that a job may use by default, in bytes.
+    pub(crate) const DEFAULT_MEMORY: i64 = 1 << 30;
+
     /// What builds may use, unless the app has a process type [`ProcessType::BUILD`].
     #[must_use]
     pub fn of_builds() -> Self {
@@ -213,7 +216,7 @@ impl ProcessResources {
     /// Fills in what is missing: limits of 1 GiB of memory, one core, 100 MiB of disk and 10,000 open files; requests
     /// of 64 MiB and a twentieth of a core, which is what placement counts with.
     pub fn fill_defaults(&mut self) {
-        fill(&mut self.memory, 64 << 20, 1 << 30);
+        fill(&mut self.memory, 64 << 20, Self::DEFAULT_MEMORY);
         fill(&mut self.cpu, 50, 1000);
         fill(&mut self.temp_disk, 0, 100 << 20);
         fill(&mut self.max_fd, 10_000, 10_000);

@@ -5,13 +5,13 @@ use serde::{Deserialize, Serialize};
 
 use super::Time;
 
-/// The limits of a team; an absent one is unbounded. Memory and processors are what jobs request, as placement counts them.
+/// The limits of a team; an absent one is unbounded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct TeamLimits {
-    /// Memory, in bytes.
+    /// The sum of the jobs' limits of memory, in bytes.
     pub memory_bytes: Option<u64>,
-    /// Processor time, in thousandths of a core.
+    /// The processor time that jobs request, in thousandths of a core.
     pub cpu_millis: Option<u64>,
     /// Jobs. A cron counts as the runs that it can have at once; builds and release commands do not count.
     pub jobs: Option<u64>,
@@ -82,8 +82,9 @@ impl TeamLimits {
         }
         if let Some((wanted, limit)) = exceeded(self.memory_bytes, |it| it.memory_bytes) {
             let (wanted, limit) = (flynn_sched::Bytes(wanted), flynn_sched::Bytes(limit));
-            let cause = format!("would request {wanted} of memory, and its quota is {limit}");
-            return refusal(cause, fewer, "--memory SIZE");
+            let cause = format!("would have {wanted} of memory limits, and its quota is {limit}");
+            let remedy = format!("{fewer}, lower a limit with `flynn limit set`");
+            return refusal(cause, &remedy, "--memory SIZE");
         }
         if let Some((wanted, limit)) = exceeded(self.cpu_millis, |it| it.cpu_millis) {
             let (wanted, limit) = (cores(wanted), cores(limit));

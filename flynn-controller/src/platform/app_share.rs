@@ -9,6 +9,19 @@ use crate::{
     reconcile::{META_APP, process_spec},
 };
 
+/// How a number of jobs is counted: [`for_share`], or [`for_quota`](super::quotas::for_quota).
+type Measure = fn(u64, &JobSpec) -> TeamUsage;
+
+/// A share counts what jobs request, as placement does.
+pub(super) fn for_share(jobs: u64, spec: &JobSpec) -> TeamUsage {
+    TeamUsage {
+        cpu_millis: spec.request.cpu_millis.saturating_mul(jobs),
+        memory_bytes: spec.request.memory_bytes.saturating_mul(jobs),
+        jobs,
+        ..TeamUsage::default()
+    }
+}
+
 impl TeamUsage {
     /// What the jobs of a release with these counts ask for.
     pub(super) fn of_formation(
@@ -16,6 +29,7 @@ impl TeamUsage {
         app: &App,
         release: &Release,
         counts: &Counts,
+        measure: Measure,
     ) -> Self {
         let mut demand = Self::default();
         for (name, count) in counts {
@@ -27,19 +41,10 @@ impl TeamUsage {
                 };
                 let jobs = u64::from(*count).saturating_mul(hosts as u64);
                 let spec = process_spec(app, release, &[], name, process);
-                demand = demand.plus(Self::of_jobs(jobs, &spec));
+                demand = demand.plus(measure(jobs, &spec));
             }
         }
         demand
-    }
-
-    pub(super) fn of_jobs(jobs: u64, spec: &JobSpec) -> Self {
-        Self {
-            cpu_millis: spec.request.cpu_millis.saturating_mul(jobs),
-            memory_bytes: spec.request.memory_bytes.saturating_mul(jobs),
-            jobs,
-            ..Self::default()
-        }
     }
 }
 
@@ -59,11 +64,12 @@ impl Platform {
         if app.is_system() {
             return Ok(());
         }
-        let mut before = batch_demand(state, app, |_| true);
+        let mut before = batch_demand(state, app, |_| true, for_share);
         let mut after = before.plus(wanted);
         for formation in self.lasting_formations(app).await? {
             if let Some(release) = self.store.release(&formation.release).await? {
-                let demand = TeamUsage::of_formation(state, app, &release, &formation.processes);
+                let counts = &formation.processes;
+                let demand = TeamUsage::of_formation(state, app, &release, counts, for_share);
                 before = before.plus(demand);
                 if !replaced.contains(&&*release.id) {
                     after = after.plus(demand);
@@ -120,6 +126,7 @@ pub(super) fn batch_demand(
     state: &ClusterState,
     app: &App,
     counts: impl Fn(&Group) -> bool,
+    measure: Measure,
 ) -> TeamUsage {
     let mut demand = TeamUsage::default();
     for group in state.groups() {
@@ -131,7 +138,7 @@ pub(super) fn batch_demand(
                 .group_status(&group.id)
                 .is_some_and(|it| it.is_complete)
         {
-            demand = demand.plus(TeamUsage::of_jobs(count.into(), &group.spec));
+            demand = demand.plus(measure(count.into(), &group.spec));
         }
     }
     demand

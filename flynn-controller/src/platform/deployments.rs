@@ -1,6 +1,10 @@
 //! Deployments: creating, pausing and cancelling them. The leading controller takes their steps.
 
-use super::Platform;
+use super::{
+    Platform,
+    app_share::for_share,
+    quotas::{command_usage, for_quota},
+};
 use crate::{
     Error, Result,
     deploy::{ONE_DOWN_ONE_UP, irreplaceable_types},
@@ -69,13 +73,18 @@ impl Platform {
                 return Err(Error::refused(why.clone()));
             }
         }
-        let demand = TeamUsage::of_formation(&state, &app, &release, &wanted.processes);
+        let counts = &wanted.processes;
+        let demand = |measure| TeamUsage::of_formation(&state, &app, &release, counts, measure);
         let replaced = [&*release.id, current];
         if !is_back {
-            self.check_share(&state, &app, demand, &replaced).await?;
+            self.check_share(&state, &app, demand(for_share), &replaced)
+                .await?;
         }
-        self.check_quota(&admission, &app, demand, &replaced)
-            .await?;
+        let mut usage = demand(for_quota);
+        if self.store.runs_command(&app, &release).await? {
+            usage = usage.zip(command_usage(&app, &release), u64::max);
+        }
+        self.check_quota(&admission, &app, usage, &replaced).await?;
         self.make_named_volumes(&app, &release, &wanted).await?;
         // The store reads the app and its formation again. If those have changed, no other counts may begin than the admitted ones.
         let new = NewDeployment {

@@ -1,6 +1,8 @@
 //! Formations: how many jobs of each process type a release runs, and requests to scale them.
 
-use super::{Platform, apps::check_service, autoscale::check_bounds};
+use super::{
+    Platform, app_share::for_share, apps::check_service, autoscale::check_bounds, quotas::for_quota,
+};
 use crate::{
     Error, Result,
     deploy::irreplaceable_types,
@@ -85,10 +87,10 @@ impl Platform {
                 check_service(&state, &service)?;
             }
         }
-        let demand = TeamUsage::of_formation(&state, &app, &release, &wanted);
-        self.check_share(&state, &app, demand, &[&release.id])
+        let demand = |measure| TeamUsage::of_formation(&state, &app, &release, &wanted, measure);
+        self.check_share(&state, &app, demand(for_share), &[&release.id])
             .await?;
-        self.check_quota(&admission, &app, demand, &[&release.id])
+        self.check_quota(&admission, &app, demand(for_quota), &[&release.id])
             .await?;
         let wanted = Formation {
             processes: wanted,

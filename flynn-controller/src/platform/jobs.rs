@@ -22,13 +22,13 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{Platform, volumes::host_of};
+use super::{Platform, app_share::for_share, volumes::host_of};
 use crate::{
     Error, Result,
     job_view::{self, describe},
     model::{
-        App, Artifact, HostSummary, Job, JobState, NewExec, NewJob, Place, Release, Role,
-        TeamUsage, Time, Volume, new_id,
+        App, Artifact, HostSummary, Job, JobState, NewExec, NewJob, Place, Release, Role, Time,
+        Volume, new_id,
     },
     reconcile::{
         META_APP, RUN_OWNER, launched, one_off_spec, priority, reserve_little, volumes_of,
@@ -285,7 +285,7 @@ impl Platform {
         // Builds are exempt from the share: an app that uses all of it can still be pushed.
         if !self.caller.is_receiver() {
             let state = self.cluster.snapshot().await?;
-            let demand = TeamUsage::of_jobs(1, &group.spec);
+            let demand = for_share(1, &group.spec);
             self.check_share(&state, &app, demand, &[]).await?;
         }
         let admission = self.admit_run(&app, &group).await?;

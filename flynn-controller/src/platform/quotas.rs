@@ -9,14 +9,20 @@ use flynn_discovery::Backoff;
 use flynn_sched::{ClusterState, Group, JobSpec};
 use tokio::{sync::oneshot, time::Instant};
 
-use super::{Platform, app_share::batch_demand, crons::most_runs, jobs_of};
+use super::{
+    Platform,
+    app_share::{batch_demand, for_share},
+    crons::most_runs,
+    jobs_of,
+};
 use crate::{
     Error, Result,
+    deploy::Wait,
     model::{
-        App, Counts, Cron, Formation, Job, NewJob, Place, Refusal, Release, Role, TeamLimits,
-        TeamQuota, TeamUsage, Time,
+        App, Counts, Cron, Formation, Job, NewJob, Place, ProcessResources, ProcessType, Refusal,
+        Release, Role, TeamLimits, TeamQuota, TeamUsage, Time,
     },
-    reconcile::{RUN_OWNER, one_off_spec},
+    reconcile::{RUN_OWNER, one_off_spec, process_spec},
     store::{AdmittedRun, Claim, QuotaRecord, Store},
 };
 
@@ -142,17 +148,18 @@ impl Platform {
         Err(Error::refused(refusal.why))
     }
 
-    /// Admits a one-off job. A build needs only a minute of the month's: a team that has all its jobs can be pushed.
+    /// Admits a one-off job or a build.
     pub(super) async fn admit_run(&self, app: &App, group: &Group) -> Result<Admission> {
-        if self.caller.is_receiver() {
-            let more = TeamUsage {
-                build_minutes: 1,
-                ..TeamUsage::default()
-            };
-            return self.admit(app, more).await;
-        }
-        let usage = TeamUsage::of_jobs(1, &group.spec);
-        let admission = self.admit(app, usage).await?;
+        let is_build = self.caller.is_receiver();
+        let usage = match is_build {
+            true => build_usage(&group.spec),
+            false => for_quota(1, &group.spec),
+        };
+        let more = TeamUsage {
+            build_minutes: is_build.into(),
+            ..usage
+        };
+        let admission = self.admit(app, more).await?;
         if let (Some(team), Some(_)) = (&app.team, &admission.0) {
             let (group, at) = (group.id.clone(), Time::now());
             let run = AdmittedRun { group, at, usage };
@@ -293,7 +300,8 @@ impl Platform {
         Ok(usage)
     }
 
-    /// The jobs of an app. While it is deployed, the larger one of its two releases counts: either may stay.
+    /// The jobs of an app. While it is deployed, the larger one of its two releases counts: either may stay. A release command counts
+    /// where it is larger still.
     async fn app_usage(&self, state: &ClusterState, app: &App) -> Result<TeamUsage> {
         let mut usage = cron_usage(app, &app.crons);
         // The deployment is read first: if it ends meanwhile, it still covers the formation that stays.
@@ -307,6 +315,10 @@ impl Platform {
             let mut most = self
                 .formation_usage(state, app, &new.new_release, &new.processes)
                 .await?;
+            if record.rollout.wait == Wait::Command {
+                let release = self.store.release(&new.new_release).await?;
+                most = most.zip(command_usage(app, &release.unwrap_or_default()), u64::max);
+            }
             // The present formations count, too: the new release may have been scaled before its deployment.
             for Formation {
                 release, processes, ..
@@ -323,10 +335,8 @@ impl Platform {
         {
             usage = usage.plus(self.formation_usage(state, app, release, processes).await?);
         }
-        let is_run = |group: &Group| {
-            group.owner == RUN_OWNER && !group.spec.metadata.contains_key(NewJob::BUILD_META)
-        };
-        Ok(usage.plus(batch_demand(state, app, is_run)))
+        let is_run = |group: &Group| group.owner == RUN_OWNER;
+        Ok(usage.plus(batch_demand(state, app, is_run, for_quota)))
     }
 
     pub(super) async fn formation_usage(
@@ -337,14 +347,46 @@ impl Platform {
         counts: &Counts,
     ) -> Result<TeamUsage> {
         let release = self.store.release(release).await?.unwrap_or_default();
-        Ok(TeamUsage::of_formation(state, app, &release, counts))
+        Ok(TeamUsage::of_formation(
+            state, app, &release, counts, for_quota,
+        ))
+    }
+}
+
+/// A quota counts the memory that jobs may use, not what they request: a host that runs out of memory kills jobs of any team.
+pub(super) fn for_quota(jobs: u64, spec: &JobSpec) -> TeamUsage {
+    if spec.metadata.contains_key(NewJob::BUILD_META) {
+        return build_usage(spec);
+    }
+    TeamUsage {
+        memory_bytes: spec.limit.memory_bytes.saturating_mul(jobs),
+        ..for_share(jobs, spec)
+    }
+}
+
+/// A build counts only with its memory above the default, so that a team at its quota can be pushed.
+fn build_usage(spec: &JobSpec) -> TeamUsage {
+    let default = ProcessResources::DEFAULT_MEMORY.unsigned_abs();
+    TeamUsage {
+        memory_bytes: spec.limit.memory_bytes.saturating_sub(default),
+        ..TeamUsage::default()
+    }
+}
+
+/// The memory of a release's command. It must count, because a paused deployment keeps it running.
+pub(super) fn command_usage(app: &App, release: &Release) -> TeamUsage {
+    let command = release.processes.get_key_value(ProcessType::RELEASE);
+    let spec = command.map(|(name, process)| process_spec(app, release, &[], name, process));
+    TeamUsage {
+        memory_bytes: spec.map_or(0, |spec| spec.limit.memory_bytes),
+        ..TeamUsage::default()
     }
 }
 
 /// A cron counts all the time, since schedulers start its runs without checking the quota.
 pub(super) fn cron_usage<'c>(app: &App, crons: impl IntoIterator<Item = &'c Cron>) -> TeamUsage {
     let spec: JobSpec = one_off_spec(app, &Release::default(), &[], &NewJob::default(), false);
-    TeamUsage::of_jobs(crons.into_iter().map(most_runs).sum(), &spec)
+    for_quota(crons.into_iter().map(most_runs).sum(), &spec)
 }
 
 fn is_build(job: &Job) -> bool {

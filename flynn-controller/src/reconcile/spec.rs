@@ -240,7 +240,7 @@ fn check(check: &HealthCheck) -> Check {
     }
 }
 
-/// Makes a job that no share and no quota counts reserve no more than a job does by default.
+/// Lowers the requests of a job to the defaults, for jobs whose requests no share and no quota counts.
 pub(crate) fn reserve_little(spec: &mut JobSpec) {
     let mut usual = JobSpec::default();
     set_resources(&mut usual, &ProcessResources::default());

@@ -140,6 +140,16 @@ impl Store {
         Ok(())
     }
 
+    /// Would a deployment of `release` run its release command?
+    pub(crate) async fn runs_command(&self, app: &App, release: &Release) -> Result<bool> {
+        let current = match &app.release {
+            Some(id) => self.release(id).await?,
+            None => None,
+        };
+        let checks = self.checks(app, current.as_ref(), release).await?;
+        Ok(checks.has_command)
+    }
+
     /// The checks that `release` must pass before it replaces the `current` one.
     async fn checks(
         &self,

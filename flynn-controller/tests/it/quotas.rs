@@ -9,8 +9,8 @@ use flynn_controller::{
     Platform,
     auth::Caller,
     model::{
-        App, Autoscale, Counts, Cron, Job, JobState, NewDeployment, NewJob, ProcessType, Release,
-        ScaleRequest, TeamLimits,
+        App, Autoscale, Counts, Cron, Job, JobState, NewDeployment, NewJob, ProcessResources,
+        ProcessType, Release, ScaleRequest, TeamLimits,
     },
 };
 use flynn_sched::{Cluster, ClusterState, DiscoveryCluster, Transaction, transaction::Committed};
@@ -63,8 +63,7 @@ async fn a_team_at_its_limit_gets_no_more_and_can_deploy() {
     let platform = &world.platform;
     let (shop, first) = of_red(platform, "shop").await;
     of_red(platform, "blog").await;
-    user.says("quota red --jobs 3 --memory 200M --cpu 0.5")
-        .await;
+    user.says("quota red --jobs 3 --memory 3G --cpu 0.5").await;
     user.says("-a shop scale web=2").await;
     user.says("-a blog cron add @daily ./backup").await;
     user.says("-a blog cron add @hourly ./backup").await;
@@ -76,7 +75,7 @@ async fn a_team_at_its_limit_gets_no_more_and_can_deploy() {
 
     let mut large = release_of(&shop, "sleep");
     let web = &mut large.processes.get_mut("web").unwrap().resources;
-    web.memory.get_or_insert_default().request = Some(100 << 20);
+    web.memory.get_or_insert_default().limit = Some(2 << 30);
     let large = platform.create_release(large).await.unwrap();
     let refused = platform.deploy("shop", &large.id).await.unwrap_err();
     assert!(
@@ -99,6 +98,67 @@ async fn a_team_at_its_limit_gets_no_more_and_can_deploy() {
     world.until_up(&first, "web", 2).await;
     user.says("-a shop env set COLOUR=red").await;
     user.says("-a shop scale web=1").await;
+}
+
+/// Resources with this limit of memory, and the default request.
+fn with_gibs(gibs: i64) -> ProcessResources {
+    let mut resources = ProcessResources::default();
+    resources.memory.get_or_insert_default().limit = Some(gibs << 30);
+    resources
+}
+
+/// The app `shop` of the team `red`, with one job, and a quota of 3 GiB.
+async fn with_three_gibs(world: &World) -> (App, Release) {
+    let (shop, release) = of_red(&world.platform, "shop").await;
+    let limits = TeamLimits {
+        memory_bytes: Some(3 << 30),
+        ..TeamLimits::default()
+    };
+    world.platform.put_quota("red", limits).await.unwrap();
+    world.platform.scale(scale_to(&release, 1)).await.unwrap();
+    (shop, release)
+}
+
+#[tokio::test]
+async fn a_quota_counts_the_memory_that_jobs_and_large_builds_may_use() {
+    let world = World::with_hosts(1).await;
+    let platform = &world.platform;
+    let (_, release) = with_three_gibs(&world).await;
+    let refused = platform.scale(scale_to(&release, 4)).await.unwrap_err();
+    let why = "would have 4 GiB of memory limits, and its quota is 3 GiB";
+    assert!(refused.to_string().contains(why), "{refused}");
+
+    let receiver = platform.for_caller(Caller::holder("receive"));
+    let build = |gibs| NewJob {
+        meta: [(NewJob::BUILD_META.to_owned(), "1".to_owned())].into(),
+        resources: Some(with_gibs(gibs)),
+        ..command("sleep")
+    };
+    receiver.run("shop", &build(4)).await.unwrap_err();
+    receiver.run("shop", &build(3)).await.unwrap();
+    platform.run("shop", &command("sleep")).await.unwrap_err();
+    receiver.run("shop", &build(1)).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_release_command_counts_where_it_may_use_more_memory_than_the_apps_jobs() {
+    let world = World::with_hosts(1).await;
+    let platform = &world.platform;
+    let (shop, _) = with_three_gibs(&world).await;
+    let deploy = async |gibs| {
+        let mut release = release_of(&shop, "sleep");
+        let mut process = ProcessType::command(["sleep"]);
+        process.resources = with_gibs(gibs);
+        let name = ProcessType::RELEASE.to_owned();
+        release.processes.insert(name, process);
+        let release = platform.create_release(release).await.unwrap();
+        platform.deploy("shop", &release.id).await
+    };
+    let refused = deploy(4).await.unwrap_err().to_string();
+    assert!(refused.contains("its quota is 3 GiB"), "{refused}");
+    deploy(3).await.unwrap();
+    let used = platform.quota("red").await.unwrap().used;
+    assert_eq!(used.memory_bytes, 3 << 30);
 }
 
 #[tokio::test]
@@ -357,7 +417,7 @@ async fn builds_use_up_the_minutes_of_the_month_and_no_jobs() {
 async fn a_build_reserves_little() {
     let world = World::with_hosts(1).await;
     of_red(&world.platform, "shop").await;
-    let mut resources = flynn_controller::model::ProcessResources::of_builds();
+    let mut resources = ProcessResources::of_builds();
     let (request, limit) = (Some(60_000), Some(60_000));
     resources.cpu = Some(flynn_controller::model::Limits { request, limit });
     let build = NewJob {

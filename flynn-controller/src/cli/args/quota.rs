@@ -8,7 +8,7 @@ use flynn_sched::Bytes;
 pub(crate) struct QuotaArgs {
     /// The team.
     pub(crate) team: String,
-    /// Limit the memory that its jobs request, such as 4G.
+    /// Limit the memory that its jobs may use together, such as 16G. A job may use 1G by default.
     #[arg(long, value_name = "SIZE", value_parser = size)]
     pub(crate) memory: Option<Limit>,
     /// Limit the processors that its jobs request, such as 2 or 0.5.

@@ -131,7 +131,16 @@ impl Platform {
     /// Changes what `update` names and leaves the rest. An app with a new name keeps its routes, and is given that of the name, with
     /// the password and the other rules of the old name's route.
     pub async fn update_app(&self, app: &str, mut update: AppUpdate) -> Result<App> {
-        let before = self.app_for(Role::Developer, app).await?;
+        let before = self.app_for(Role::Developer, app).await;
+        let is_forbidden = matches!(before, Err(Error::Forbidden { .. }));
+        if is_forbidden && let Some(meta) = &update.meta {
+            // The refusal names the higher role, if a developer would be refused too.
+            let seen = self.app_for(Role::Viewer, app).await?;
+            if !seen.is_system() {
+                self.check_limits_kept(&seen.meta, meta)?;
+            }
+        }
+        let before = before?;
         check_settings(update.strategy.as_deref(), update.deploy_timeout)?;
 
         if let Some(meta) = &mut update.meta {
@@ -195,12 +204,17 @@ impl Platform {
         before: &BTreeMap<String, String>,
         after: &BTreeMap<String, String>,
     ) -> Result<()> {
-        let limits = [App::SHARE, App::MAX_JOBS, App::MAX_ROUTES, App::CRITICAL];
+        let limits = [
+            (App::SHARE, "changing an app's share"),
+            (App::MAX_JOBS, "changing an app's limit of jobs"),
+            (App::MAX_ROUTES, "changing an app's limit of routes"),
+            (App::CRITICAL, App::CRITICAL),
+        ];
         match limits
             .iter()
-            .find(|key| before.get(**key) != after.get(**key))
+            .find(|(key, _)| before.get(*key) != after.get(*key))
         {
-            Some(key) => self.require_for(key, Role::Operator, &Place::CLUSTER),
+            Some((_, what)) => self.require_for(what, Role::Operator, &Place::CLUSTER),
             None => Ok(()),
         }
     }

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use flynn_sched::Bytes;
 
 use super::{args::LimitCommand, context::Context, deployment::deploy_change, release::process_of};
-use crate::model::{Limits, ProcessResources, ProcessType};
+use crate::model::{Limits, ProcessResources, ProcessType, Release};
 
 pub(super) async fn run(
     context: &Context,
@@ -65,6 +65,26 @@ pub(super) async fn run(
     })
 }
 
+/// The new limits of the process types that both releases have, as in `web memory=256MiB`.
+pub(super) fn changes(before: &Release, release: &Release) -> Vec<String> {
+    let mut changes = Vec::new();
+    for (name, process) in &release.processes {
+        let Some(old) = before.processes.get(name) else {
+            continue;
+        };
+        let limits = KINDS.iter().filter_map(|kind| {
+            let limit = kind.limit_of(process)?;
+            (kind.limit_of(old) != Some(limit))
+                .then(|| format!(" {}={}", kind.names[0], kind.shown(limit)))
+        });
+        let limits: String = limits.collect();
+        if !limits.is_empty() {
+            changes.push(format!("{name}{limits}"));
+        }
+    }
+    changes
+}
+
 /// Something that is limited.
 struct Kind {
     /// How it is shown, and other names that are understood.
@@ -78,6 +98,13 @@ struct Kind {
 }
 
 impl Kind {
+    fn limit_of(&self, process: &ProcessType) -> Option<i64> {
+        let mut resources = process.resources.clone();
+        resources.fill_defaults();
+        let limits = *(self.slot)(&mut resources);
+        limits?.limit
+    }
+
     fn shown(&self, limit: i64) -> String {
         match self.is_size {
             true => size(limit),

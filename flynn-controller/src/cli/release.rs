@@ -7,11 +7,12 @@ use super::{
     args::ReleaseCommand,
     context::{Context, confirm, release},
     deployment::follow,
+    limit,
     output::{ago, note, shorten, table},
 };
 use crate::{
     http::{Client, Rollback},
-    model::{App, Deployment, ProcessType, Release, Role},
+    model::{App, Deployment, ProcessResources, ProcessType, Release, Role},
 };
 
 pub(super) async fn run(context: &Context, command: Option<ReleaseCommand>) -> Result<()> {
@@ -172,7 +173,10 @@ fn change(before: Option<&Release>, release: &Release) -> Option<String> {
             |commit| format!("commit {}", commit.get(..8).unwrap_or(commit)),
         ));
     } else if release.processes != before.processes {
-        changes.push("processes".to_owned());
+        changes.extend(limit::changes(before, release));
+        if changes.is_empty() || without_limits(release) != without_limits(before) {
+            changes.push("processes".to_owned());
+        }
     }
     for (name, value) in &*release.env {
         if before.env.get(name) != Some(value) {
@@ -185,6 +189,15 @@ fn change(before: Option<&Release>, release: &Release) -> Option<String> {
         }
     }
     (!changes.is_empty()).then(|| changes.join(" "))
+}
+
+/// The process types of a release, each with the default limits.
+fn without_limits(release: &Release) -> Vec<(String, ProcessType)> {
+    let mut processes: Vec<(String, ProcessType)> = release.processes.clone().into_iter().collect();
+    for (_, process) in &mut processes {
+        process.resources = ProcessResources::default();
+    }
+    processes
 }
 
 /// What people call the release with this id.
@@ -209,4 +222,34 @@ pub(super) async fn check_type(client: &Client, app: &App, name: &str) -> Result
         process_of(&mut current.unwrap_or_default(), name)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::Limits;
+
+    #[test]
+    fn a_changed_limit_is_named() {
+        let release = |command: &str, limit: Option<i64>| {
+            let mut web = ProcessType::command([command]);
+            web.resources.memory = Some(Limits {
+                request: None,
+                limit,
+            });
+            Release {
+                processes: [("web".to_owned(), web)].into(),
+                ..Release::default()
+            }
+        };
+        let before = release("a", None);
+        for (command, limit, told) in [
+            ("a", Some(256 << 20), "web memory=256MiB"),
+            ("b", Some(256 << 20), "web memory=256MiB processes"),
+            ("b", None, "processes"),
+        ] {
+            let found = change(Some(&before), &release(command, limit));
+            assert_eq!(found.as_deref(), Some(told));
+        }
+    }
 }

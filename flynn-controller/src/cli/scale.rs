@@ -187,6 +187,8 @@ struct Report<'a> {
     before: BTreeMap<&'a str, bool>,
     /// The names of new jobs.
     new: BTreeSet<String>,
+    /// The state that was told last of each job, by UUID.
+    told: BTreeMap<String, JobState>,
 }
 
 impl<'a> Report<'a> {
@@ -200,12 +202,17 @@ impl<'a> Report<'a> {
                 .map(|job| (&*job.uuid, was_to_stay(job)))
                 .collect(),
             new: BTreeSet::new(),
+            told: BTreeMap::new(),
         }
     }
 
-    /// A line about a job; `None` if it is not part of the change.
+    /// A line about a job; `None` if it is not part of the change, or if its state was told already.
     fn line(&mut self, job: &Job) -> Option<String> {
         if job.release != self.release || !self.counts.contains_key(&job.process_type) {
+            return None;
+        }
+        // A crashed job has a second event when its restart is counted.
+        if self.told.insert(job.uuid.clone(), job.state) == Some(job.state) {
             return None;
         }
         let name = job.called();
@@ -277,6 +284,16 @@ mod tests {
             state,
             ..Job::default()
         }
+    }
+
+    #[test]
+    fn each_crash_is_told_once() {
+        use JobState::{Crashed, Starting};
+        let counts = Counts::from([("web".to_owned(), 1)]);
+        let mut report = Report::new("r2", &counts, &[]);
+        let is_told = [Crashed, Crashed, Starting, Crashed]
+            .map(|state| report.line(&job("a", "web.1", state)).is_some());
+        assert_eq!(is_told, [true, false, true, true]);
     }
 
     #[test]

@@ -205,11 +205,11 @@ pub(super) async fn delete(client: &Client, resource: &Resource) -> Result<()> {
     {
         Err(error) if error.is_not_found() => Ok(()),
         // Without an id, providers that do not look at keys cannot know which one is meant, and refuse.
-        // A provider that fails or is busy (429) may still have the database.
+        // A provider that fails, denies access (401, 403), times out (408) or is busy (429) may still have the database.
         Err(ClientError::Status { status, .. })
             if resource.external_id.is_empty()
                 && status.is_client_error()
-                && status.as_u16() != 429 =>
+                && !matches!(status.as_u16(), 401 | 403 | 408 | 429) =>
         {
             Ok(())
         }

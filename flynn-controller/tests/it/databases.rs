@@ -38,7 +38,8 @@ pub(crate) struct Databases {
     pub(crate) env: Mutex<Env>,
     pub(crate) refuses: AtomicBool,
     pub(crate) loses_next_answer: AtomicBool,
-    pub(crate) fails_next_deletion: AtomicBool,
+    /// The answer to all deletions, which then delete nothing.
+    pub(crate) deletion_failure: Mutex<Option<StatusCode>>,
     pub(crate) ignores_keys: AtomicBool,
     pub(crate) has_old_backups: AtomicBool,
     pub(crate) lacks_primary: AtomicBool,
@@ -139,8 +140,8 @@ async fn status(
 }
 
 async fn delete(State(all): State<Arc<Databases>>, Query(which): Query<DatabaseId>) -> StatusCode {
-    if all.fails_next_deletion.swap(false, Ordering::SeqCst) {
-        return StatusCode::SERVICE_UNAVAILABLE;
+    if let Some(status) = *all.deletion_failure.lock() {
+        return status;
     }
     let mut made = all.made.lock();
     made.retain(|id, key| *id != which.id && !(which.id.is_empty() && *key == which.key));

@@ -462,9 +462,13 @@ async fn a_database_is_deleted_a_week_after_its_app_if_nobody_uses_it() {
         .await
         .unwrap();
 
-    databases.fails_next_deletion.store(true, Ordering::SeqCst);
-    platform.purge_resources(after(2)).await.unwrap();
-    assert_eq!(databases.count(), 3);
+    for status in [401, 403, 408, 429, 503] {
+        *databases.deletion_failure.lock() = StatusCode::from_u16(status).ok();
+        platform.purge_resources(after(2)).await.unwrap();
+        let records = world.store().resources().await.unwrap();
+        assert_eq!((databases.count(), records.len()), (3, 3), "{status}");
+    }
+    *databases.deletion_failure.lock() = None;
     platform.purge_resources(after(2)).await.unwrap();
     assert_eq!(databases.count(), 2, "what nobody ever got is gone");
     platform.purge_resources(after(7 * 24)).await.unwrap();

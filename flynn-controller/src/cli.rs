@@ -110,7 +110,24 @@ fn parse(mut args: Vec<OsString>) -> Cli {
             error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip]));
         }
     }
+    if let Some(app) = app_without_option(&args, &error) {
+        let tip = format!("name the app with `-a {app}`").into();
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip]));
+    }
     error.exit()
+}
+
+/// The app that was typed without `-a`, after a command that takes it so on Heroku.
+fn app_without_option(args: &[OsString], error: &clap::Error) -> Option<String> {
+    let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidArg) else {
+        return None;
+    };
+    if error.kind() != ErrorKind::UnknownArgument || typed.starts_with('-') {
+        return None;
+    }
+    let lenient = Cli::command().ignore_errors(true);
+    let matches = lenient.try_get_matches_from(args).ok()?;
+    matches!(matches.subcommand_name(), Some("delete" | "info")).then(|| typed.clone())
 }
 
 /// The command that is meant by `route add DOMAIN`, if `unknown` is such a domain.

@@ -543,6 +543,8 @@ async fn commands_of_other_platforms_do_what_their_users_expect() {
     user.says("-a blog rollback --yes v1").await;
     assert_eq!(user.says("-a blog config:get COLOUR").await, "red\n");
     assert!(user.says("-a blog releases").await.starts_with("RELEASE"));
+    let told = user.is_told("apps:destroy blog").await;
+    assert!(told.contains("name the app with `-a blog`"), "{told}");
     for (command, tip) in [
         ("maintenance:on", "--maintenance"),
         ("maintenance:off", "--no-maintenance"),

@@ -139,7 +139,7 @@ impl Store {
     }
 
     /// Adds to `txn` that an app's databases are taken away with it. Returns those that are removed, since no other app
-    /// has them.
+    /// has them, and that can be restored. One that the provider never finished cannot.
     pub(super) async fn plan_resources_removal(
         &self,
         txn: &mut Txn,
@@ -151,7 +151,9 @@ impl Store {
                 let mut after = stored.value.clone();
                 after.detach(app);
                 plan_write(txn, &stored, &after, app);
-                removed.extend(after.removed_at.map(|_| after.without_env()));
+                if after.removed_at.is_some() && !after.external_id.is_empty() {
+                    removed.push(after.without_env());
+                }
             }
         }
         Ok(removed)

@@ -1,6 +1,7 @@
 //! Databases: a provider makes them, apps are told where they are, and removed ones can be had back.
 
 mod rotation;
+mod unfinished;
 
 use std::{
     sync::{Arc, atomic::Ordering},

@@ -408,7 +408,8 @@ async fn pass(
             }
         }
         if !has_ended {
-            let text = "the connection to the job broke: it may have been read too slowly";
+            let text = "the connection to the job broke: the host's daemon or the job's shim ended, or the output was not read in time; \
+                see whether the job still runs before you run it again";
             to_client.send(Frame::Error(text.to_owned())).await?;
         }
         Ok(())
@@ -516,3 +517,30 @@ impl From<Error> for Failure {
 
 /// A client that waits longer is sent [`Greeting::Waiting`].
 const SOON: Duration = Duration::from_millis(100);
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{duplex, empty, sink};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_stream_that_ends_without_an_exit_is_not_blamed_on_the_client_alone() {
+        let session = AttachSession {
+            replay: Vec::new(),
+            live: Some(Attached::new(empty(), sink())),
+            exit: None,
+        };
+        let (ours, theirs) = duplex(4096);
+        let (reader, writer) = split(ours);
+        let (mut to_client, from_client) = Attached::new(reader, writer).split();
+        pass(session, flags::STDOUT, &mut to_client, from_client)
+            .await
+            .unwrap();
+        let told = Attached::new(theirs, sink()).recv().await.unwrap();
+        assert!(
+            matches!(&told, Some(Frame::Error(why)) if why.contains("shim ended")),
+            "{told:?}"
+        );
+    }
+}

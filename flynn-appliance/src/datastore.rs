@@ -1,6 +1,12 @@
 //! The one trait that a kind of database implements.
 
-use std::{collections::BTreeMap, fmt, fs, io, net::SocketAddr, path::Path};
+use std::{
+    collections::BTreeMap,
+    fmt, fs,
+    io::{self, Write as _},
+    net::SocketAddr,
+    path::Path,
+};
 
 use async_trait::async_trait;
 use flynn_discovery::{InstanceId, http::Secret};
@@ -108,8 +114,11 @@ pub fn identity(dir: &Path) -> Result<InstanceId> {
             let id = Uuid::new_v4().simple().to_string();
             fs::create_dir_all(dir)?;
             let new = dir.join("id.new");
-            fs::write(&new, &id)?;
-            fs::File::open(&new)?.sync_all()?;
+            // The database's user may have put a link there: root must not follow it.
+            let _ = fs::remove_file(&new);
+            let mut created = fs::File::create_new(&new)?;
+            created.write_all(id.as_bytes())?;
+            created.sync_all()?;
             fs::rename(&new, &path)?;
             Ok(id)
         }

@@ -4,7 +4,7 @@ use std::{
     env, fs,
     io::{self, Write as _},
     net::{Ipv4Addr, SocketAddr, TcpListener},
-    os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, chown, fchown},
+    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown, lchown},
     path::{Path, PathBuf},
     process::{Command, Stdio},
     sync::{Arc, mpsc},
@@ -15,7 +15,7 @@ use std::{
 use nix::unistd::{User, geteuid};
 use parking_lot::Mutex;
 use rustix::{
-    fs::statvfs,
+    fs::{Mode, OFlags, open, statvfs},
     io::retry_on_intr,
     process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, kill_process_group, waitid},
 };
@@ -135,11 +135,25 @@ impl Runner {
     }
 
     /// Makes a directory that only the user reads, if it is not there.
+    ///
+    /// The user may have put a link in its place. So a link must lead to a directory that the user owns already.
     pub(crate) fn own_dir(&self, dir: &Path) -> Result<()> {
-        let own = || {
+        let own = || -> io::Result<()> {
             fs::create_dir_all(dir)?;
-            fs::set_permissions(dir, fs::Permissions::from_mode(0o700))?;
-            self.give(dir)
+            if dir.is_symlink() {
+                let owner = fs::metadata(dir)?.uid();
+                return match &self.user {
+                    Some(user) if user.uid.as_raw() != owner => Err(io::Error::other(format!(
+                        "this link leads to a directory that the user {} does not own: remove the link, or if you made it, give that directory to the user",
+                        user.name
+                    ))),
+                    _ => Ok(()),
+                };
+            }
+            let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            let opened = fs::File::from(open(dir, flags, Mode::empty())?);
+            opened.set_permissions(fs::Permissions::from_mode(0o700))?;
+            self.give_open(&opened)
         };
         own().map_err(|source| file(dir, source))
     }
@@ -148,24 +162,34 @@ impl Runner {
     pub(crate) fn write(&self, path: &Path, text: &str) -> Result<()> {
         let new = path.with_extension("new");
         let write = || {
-            // The user owns the directory, and may have put a link there: root must not follow it.
-            let _ = fs::remove_file(&new);
-            let mut options = fs::OpenOptions::new();
-            let options = options.write(true).create_new(true).mode(0o600);
-            let mut file = options.open(&new)?;
-            file.write_all(text.as_bytes())?;
-            if let Some(user) = &self.user {
-                fchown(&file, Some(user.uid.as_raw()), Some(user.gid.as_raw()))?;
-            }
+            self.create(&new)?.write_all(text.as_bytes())?;
             fs::rename(&new, path)
         };
         write().map_err(|source| file(path, source))
     }
 
-    /// Lets the user read and write a file or directory.
+    /// Makes an empty file that only the user reads, in place of the old one.
+    pub(crate) fn create(&self, path: &Path) -> io::Result<fs::File> {
+        // The user owns the directory, and may have put a link there: root must not follow it.
+        let _ = fs::remove_file(path);
+        let mut options = fs::OpenOptions::new();
+        let options = options.write(true).create_new(true).mode(0o600);
+        let file = options.open(path)?;
+        self.give_open(&file)?;
+        Ok(file)
+    }
+
+    /// Lets the user read and write a file. A link is not followed.
     pub(crate) fn give(&self, path: &Path) -> io::Result<()> {
         match &self.user {
-            Some(user) => chown(path, Some(user.uid.as_raw()), Some(user.gid.as_raw())),
+            Some(user) => lchown(path, Some(user.uid.as_raw()), Some(user.gid.as_raw())),
+            None => Ok(()),
+        }
+    }
+
+    fn give_open(&self, file: &fs::File) -> io::Result<()> {
+        match &self.user {
+            Some(user) => fchown(file, Some(user.uid.as_raw()), Some(user.gid.as_raw())),
             None => Ok(()),
         }
     }
@@ -426,6 +450,26 @@ mod tests {
         Runner { user: None }.write(&path, "text").unwrap();
         assert_eq!(fs::read_to_string(path).unwrap(), "text");
         assert!(!other.exists());
+    }
+
+    #[test]
+    fn a_directory_is_not_given_away_through_a_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let [link, other] = ["tmp", "other"].map(|it| dir.path().join(it));
+        fs::create_dir(&other).unwrap();
+        fs::set_permissions(&other, fs::Permissions::from_mode(0o755)).unwrap();
+        std::os::unix::fs::symlink(&other, &link).unwrap();
+        let ours = geteuid().as_raw();
+        let runner = |uid| {
+            let mut user = User::from_name("root").unwrap().unwrap();
+            user.uid = nix::unistd::Uid::from_raw(uid);
+            Runner { user: Some(user) }
+        };
+        runner(ours + 1).own_dir(&link).unwrap_err();
+        let found = fs::metadata(&other).unwrap();
+        assert_eq!((found.uid(), found.mode() & 0o777), (ours, 0o755));
+        // An operator may have moved the data to another disk.
+        runner(ours).own_dir(&link).unwrap();
     }
 
     /// Those of PostgreSQL would keep its shared memory, and no new server could start.

@@ -358,8 +358,10 @@ impl<'s> Log<'s> {
             let has = archive.has(&name).await?;
             if has {
                 let content = archive.get(&name).await?;
-                fs::write(&path, content).await.map_err(failed)?;
-                self.server.runner.give(&path).map_err(failed)?;
+                let log = self.server.runner.create(&path).map_err(failed)?;
+                let mut log = fs::File::from_std(log);
+                log.write_all(&content).await.map_err(failed)?;
+                log.flush().await.map_err(failed)?;
             }
             let answer: &[u8] = if has { b"yes\n" } else { b"no\n" };
             self.told.write_all(answer).await.map_err(failed)?;

@@ -229,10 +229,9 @@ impl Dump for Redis {
         // The server takes the dump for a log of an earlier release, which begins like this.
         let path = self.data().join("appendonly.aof");
         let written = async {
-            let mut log = File::create(&path).await?;
+            let mut log = File::from_std(self.runner.create(&path)?);
             copy(from, &mut log).await?;
-            log.sync_all().await?;
-            self.runner.give(&path)
+            log.sync_all().await
         };
         written.await.map_err(|source| file(&path, source))?;
         let mut running = self.running.lock().await;

@@ -91,7 +91,12 @@ impl Platform {
         let state = self.cluster.snapshot().await?;
         let mut more = self.app_usage(&state, app).await?;
         let resources = self.store.resources().await?;
-        more.databases = resources.iter().filter(|it| it.is_of(&app.id)).count() as u64;
+        let mut others = self.store.apps().await?;
+        others.retain(|it| it.team.as_deref() == Some(team));
+        // A database that an app of the team shares is counted already.
+        let own = resources.iter().filter(|it| it.is_of(&app.id));
+        let new = own.filter(|it| !others.iter().any(|other| it.is_of(&other.id)));
+        more.databases = new.count() as u64;
         let moved = App {
             team: Some(team.to_owned()),
             ..app.clone()

@@ -322,6 +322,9 @@ async fn databases_count_when_they_are_made_restored_or_moved() {
     let attach = async |app: &str| platform.attach_resource("postgres", &made[0].id, app).await;
     attach("shop").await.unwrap();
     attach("blog").await.unwrap();
+    let news = platform.create_app(App::named("news")).await.unwrap();
+    attach("news").await.unwrap();
+    platform.move_app(&news.id, "red").await.unwrap();
 
     platform
         .remove_resource("postgres", &made[0].id)

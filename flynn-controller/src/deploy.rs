@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 pub use self::strategy::STRATEGIES;
 pub(crate) use self::{
     observe::{JobFailure, Observed, UpSince, irreplaceable_types, observe},
-    strategy::{CANARY, DeployStrategy, ONE_DOWN_ONE_UP},
+    strategy::{CANARY, DeployStrategy, ONE_DOWN_ONE_UP, merged},
 };
 use crate::model::{Counts, Deployment, ProcessType};
 

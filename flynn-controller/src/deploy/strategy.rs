@@ -135,7 +135,8 @@ fn with(counts: &Counts, name: &str, count: u32) -> Counts {
     counts
 }
 
-fn merged(new: &Counts, goal: &Counts) -> Counts {
+/// The counts that a release ends with: a deployment lowers none that it was scaled to before.
+pub(crate) fn merged(new: &Counts, goal: &Counts) -> Counts {
     let mut counts = new.clone();
     for (name, count) in goal {
         let slot = counts.entry(name.clone()).or_default();

@@ -5,6 +5,7 @@ use flynn_sched::{ClusterState, Group, GroupKind, JobSpec, Resources};
 use super::Platform;
 use crate::{
     Error, Result,
+    deploy::merged,
     model::{App, Counts, Formation, Release, TeamUsage},
     reconcile::{META_APP, process_spec},
 };
@@ -113,7 +114,7 @@ impl Platform {
             let [_, release] = releases;
             formations.push(Formation {
                 release,
-                processes: open.processes,
+                processes: merged(&record.rollout.new, &open.processes),
                 ..Formation::default()
             });
         }

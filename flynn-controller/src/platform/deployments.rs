@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     Error, Result,
-    deploy::{ONE_DOWN_ONE_UP, irreplaceable_types},
+    deploy::{ONE_DOWN_ONE_UP, irreplaceable_types, merged},
     model::{Deployment, NewDeployment, Role, TeamUsage},
     store::{check_base, check_types},
 };
@@ -73,18 +73,26 @@ impl Platform {
                 return Err(Error::refused(why.clone()));
             }
         }
-        let counts = &wanted.processes;
+        let scaled = self.store.formation(&app.id, &release.id).await?;
+        let counts = &merged(&scaled.unwrap_or_default().processes, &wanted.processes);
         let demand = |measure| TeamUsage::of_formation(&state, &app, &release, counts, measure);
         let replaced = [&*release.id, current];
         if !is_back {
             self.check_share(&state, &app, demand(for_share), &replaced)
                 .await?;
         }
-        let mut usage = demand(for_quota);
-        if self.store.runs_command(&app, &release).await? {
-            usage = usage.zip(command_usage(&app, &release), u64::max);
+        let jobs = demand(for_quota);
+        self.check_quota(&admission, &app, jobs, &replaced).await?;
+        let command = jobs.zip(command_usage(&app, &release), u64::max);
+        if command != jobs && self.store.runs_command(&app, &release).await? {
+            let checked = self.check_quota(&admission, &app, command, &replaced).await;
+            checked.map_err(|error| match error {
+                Error::Invalid { field: None, why } => Error::refused(format!(
+                    "with the release command, {why}. `flynn limit set release memory=SIZE` lowers that command's limit"
+                )),
+                other => other,
+            })?;
         }
-        self.check_quota(&admission, &app, usage, &replaced).await?;
         self.make_named_volumes(&app, &release, &wanted).await?;
         // The store reads the app and its formation again. If those have changed, no other counts may begin than the admitted ones.
         let new = NewDeployment {

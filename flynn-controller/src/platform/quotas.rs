@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     Error, Result,
-    deploy::Wait,
+    deploy::{Wait, merged},
     model::{
         App, Counts, Cron, Formation, Job, NewJob, Place, ProcessResources, ProcessType, Refusal,
         Release, Role, TeamLimits, TeamQuota, TeamUsage, Time,
@@ -317,14 +317,14 @@ impl Platform {
             let is_moving =
                 |it: &mut Formation| it.release == new.new_release || it.release == old.release;
             let moving: Vec<_> = formations.extract_if(.., is_moving).collect();
+            let counts = merged(&record.rollout.new, &new.processes);
             let mut most = self
-                .formation_usage(state, app, &new.new_release, &new.processes)
+                .formation_usage(state, app, &new.new_release, &counts)
                 .await?;
             if record.rollout.wait == Wait::Command {
                 let release = self.store.release(&new.new_release).await?;
                 most = most.zip(command_usage(app, &release.unwrap_or_default()), u64::max);
             }
-            // The present formations count, too: the new release may have been scaled before its deployment.
             for Formation {
                 release, processes, ..
             } in moving.iter().chain([&old])

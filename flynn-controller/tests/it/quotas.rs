@@ -155,7 +155,7 @@ async fn a_release_command_counts_where_it_may_use_more_memory_than_the_apps_job
         platform.deploy("shop", &release.id).await
     };
     let refused = deploy(4).await.unwrap_err().to_string();
-    assert!(refused.contains("its quota is 3 GiB"), "{refused}");
+    assert!(refused.contains("`flynn limit set release "), "{refused}");
     deploy(3).await.unwrap();
     let used = platform.quota("red").await.unwrap().used;
     assert_eq!(used.memory_bytes, 3 << 30);
@@ -482,6 +482,31 @@ async fn a_deployment_of_only_new_process_types_is_counted() {
     let refused = deploy(4).await.unwrap_err().to_string();
     assert!(refused.contains("quota"), "{refused}");
     deploy(2).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_deployment_counts_the_jobs_that_its_release_has_already() {
+    let world = World::with_hosts(1).await;
+    let platform = &world.platform;
+    let (shop, first) = of_red(platform, "shop").await;
+    platform.put_quota("red", jobs(3)).await.unwrap();
+    platform.scale(scale_to(&first, 2)).await.unwrap();
+    let idle = platform.create_release(release_of(&shop, "sleep")).await;
+    platform
+        .set_release("shop", &idle.unwrap().id)
+        .await
+        .unwrap();
+    let deploy = async |count| {
+        let new = NewDeployment {
+            processes: [("worker".to_owned(), count)].into(),
+            ..NewDeployment::of(&first.id)
+        };
+        platform.create_deployment("shop", new).await
+    };
+    let refused = deploy(2).await.unwrap_err().to_string();
+    assert!(refused.contains("would have 4 jobs"), "{refused}");
+    deploy(1).await.unwrap();
+    assert_eq!(platform.quota("red").await.unwrap().used.jobs, 3);
 }
 
 /// A cell that deletes the formation of a release whenever it is looked at.

@@ -126,7 +126,7 @@ impl Platform {
 pub(super) fn batch_demand(
     state: &ClusterState,
     app: &App,
-    counts: impl Fn(&Group) -> bool,
+    mut counts: impl FnMut(&Group) -> bool,
     measure: Measure,
 ) -> TeamUsage {
     let mut demand = TeamUsage::default();
@@ -134,10 +134,10 @@ pub(super) fn batch_demand(
         let is_its = group.spec.metadata.get(META_APP) == Some(&app.id);
         if let GroupKind::Batch { count, .. } = group.kind
             && is_its
-            && counts(group)
             && !state
                 .group_status(&group.id)
                 .is_some_and(|it| it.is_complete)
+            && counts(group)
         {
             demand = demand.plus(measure(count.into(), &group.spec));
         }

@@ -3,7 +3,7 @@
 //! A quota bounds what is asked for, not what is placed. The cell's own [`Quota`](flynn_sched::quota::Quota) bounds placement, for one
 //! namespace, which is one app here: it would also stop the second set of jobs in a deployment.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use flynn_discovery::Backoff;
 use flynn_sched::{ClusterState, Group, JobSpec};
@@ -191,7 +191,7 @@ impl Platform {
         present: &[String],
     ) -> Result<Vec<Admission>> {
         // In the order of their names, so that two requests do not wait for each other.
-        let mut teams = std::collections::BTreeMap::new();
+        let mut teams = BTreeMap::new();
         for app in apps {
             if let Some(app) = self.store.app(app).await? {
                 teams.insert(app.team.clone(), app);
@@ -308,7 +308,7 @@ impl Platform {
     /// The jobs of an app. While it is deployed, the larger one of its two releases counts: either may stay. A release command counts
     /// where it is larger still.
     async fn app_usage(&self, state: &ClusterState, app: &App) -> Result<TeamUsage> {
-        let mut usage = cron_usage(app, &app.crons);
+        let mut usage = cron_usage(app, &app.crons).plus(surplus_runs(state, app));
         // The deployment is read first: if it ends meanwhile, it still covers the formation that stays.
         let open = self.store.open_deployment(&app.id).await?;
         let mut formations = self.store.formations(Some(&app.id)).await?;
@@ -392,6 +392,23 @@ pub(super) fn command_usage(app: &App, release: &Release) -> TeamUsage {
 pub(super) fn cron_usage<'c>(app: &App, crons: impl IntoIterator<Item = &'c Cron>) -> TeamUsage {
     let spec: JobSpec = one_off_spec(app, &Release::default(), &[], &NewJob::default(), false);
     for_quota(crons.into_iter().map(most_runs).sum(), &spec)
+}
+
+/// The runs of an app's crons beyond those that [`cron_usage`] counts. They are left when a cron's runs may no longer overlap.
+fn surplus_runs(state: &ClusterState, app: &App) -> TeamUsage {
+    let crons = app.crons.iter();
+    let mut counted: BTreeMap<_, _> = crons.map(|it| (&it.name, most_runs(it))).collect();
+    let is_surplus = |group: &Group| {
+        let cron = group.spec.metadata.get(Cron::META);
+        let cron = cron.filter(|_| group.owner != RUN_OWNER);
+        let Some(left) = cron.and_then(|name| counted.get_mut(name)) else {
+            return false;
+        };
+        let is_surplus = *left == 0;
+        *left = left.saturating_sub(1);
+        is_surplus
+    };
+    batch_demand(state, app, is_surplus, for_quota)
 }
 
 fn is_build(job: &Job) -> bool {

@@ -12,8 +12,12 @@ use flynn_controller::{
         App, Autoscale, Counts, Cron, Job, JobState, NewDeployment, NewJob, ProcessResources,
         ProcessType, Release, ScaleRequest, TeamLimits,
     },
+    reconcile::one_off_spec,
 };
-use flynn_sched::{Cluster, ClusterState, DiscoveryCluster, Transaction, transaction::Committed};
+use flynn_sched::{
+    Cluster, ClusterState, DiscoveryCluster, Group, GroupKind, Transaction,
+    transaction::{Change, Committed},
+};
 use futures::{future::join_all, stream::BoxStream};
 
 use crate::{
@@ -506,6 +510,39 @@ async fn a_deployment_counts_the_jobs_that_its_release_has_already() {
     let refused = deploy(2).await.unwrap_err().to_string();
     assert!(refused.contains("would have 4 jobs"), "{refused}");
     deploy(1).await.unwrap();
+    assert_eq!(platform.quota("red").await.unwrap().used.jobs, 3);
+}
+
+#[tokio::test]
+async fn the_runs_of_a_cron_count_after_they_may_no_longer_overlap() {
+    let world = World::with_hosts(0).await;
+    let platform = &world.platform;
+    let (shop, release) = of_red(platform, "shop").await;
+    let cron = Cron {
+        schedule: "@daily".to_owned(),
+        args: vec!["sleep".to_owned()],
+        ..Cron::default()
+    };
+    let cron = platform.put_cron("shop", cron).await.unwrap();
+    let job = NewJob {
+        meta: [(Cron::META.to_owned(), cron.name)].into(),
+        ..command("sleep")
+    };
+    let spec = Arc::new(one_off_spec(&shop, &release, &[], &job, false));
+    let runs = ["one", "two", "three"].map(|id| {
+        let (count, retries) = (1, 0);
+        let kind = GroupKind::Batch { count, retries };
+        let run = Group::new(id.parse().unwrap(), kind, Arc::clone(&spec));
+        Change::PutGroup(Arc::new(run))
+    });
+    let runs = Transaction {
+        changes: runs.into(),
+        ..Transaction::default()
+    };
+    world.cluster.commit(runs).await.unwrap();
+    world
+        .until("all run", |state| state.groups().count() == 3)
+        .await;
     assert_eq!(platform.quota("red").await.unwrap().used.jobs, 3);
 }
 

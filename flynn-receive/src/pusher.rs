@@ -2,7 +2,7 @@
 
 use flynn_controller::{
     http::{Client, ClientError},
-    model::{Key, Push, Role},
+    model::{App, Key, Push, Role},
 };
 use http::StatusCode;
 
@@ -49,10 +49,12 @@ impl Pusher {
     }
 
     /// Checks the role again just before an action, and records `what` in the audit log.
-    pub(crate) async fn note(&self, app: &str, what: String) -> Result<()> {
-        self.ask(app, Some(what))
+    ///
+    /// It asks by the app's id: the name may be another app's by now.
+    pub(crate) async fn note(&self, app: &App, what: String) -> Result<()> {
+        self.ask(&app.id, Some(what))
             .await
-            .map_err(|error| self.refusal(app, error))
+            .map_err(|error| self.refusal(&app.name, error))
     }
 
     /// Asks the controller. The audit log gets `what`, and each refusal.

@@ -236,7 +236,7 @@ impl Pipeline {
             let _slot = self.build_slot(&turn.pusher, console, over).await?;
             // Check the pusher's role again: the wait may have been long, and a build sees the app's variables.
             let what = format!("build {}", commit.unwrap_or("of an upload"));
-            turn.pusher.note(&app.name, what).await?;
+            turn.pusher.note(app, what).await?;
             let current = self.current_release(app).await?;
             let order = BuildOrder {
                 app_id: app.id.clone(),

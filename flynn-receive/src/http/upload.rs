@@ -63,7 +63,8 @@ pub(super) async fn deploy(
     // The turn comes first, so that an app has only one upload on the disk.
     let received = async {
         let turn = api.pushes.pipeline.turn(&app, &pusher).await?;
-        Ok::<_, Error>((turn, received(&api, &app, &pusher, body).await?))
+        let source = received(&api, &turn.app.id, &pusher, body).await?;
+        Ok::<_, Error>((turn, source))
     };
     let (turn, source) = match received.await {
         Ok(received) => received,

@@ -71,7 +71,7 @@ type Answer<T> = Result<T, Failure>;
 
 async fn app(pusher: &Pusher, name: &str) -> Answer<App> {
     let app = pusher.controller.app(name).await.map_err(refuse)?;
-    let role = pusher.check_role(name).await;
+    let role = pusher.check_role(&app.id).await;
     role.map_err(|error| Failure::new(StatusCode::FORBIDDEN, "webhook", one_line(&error)))?;
     Ok(app)
 }

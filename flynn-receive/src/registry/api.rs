@@ -236,9 +236,9 @@ async fn put_manifest(
     let limit = usize::try_from(MAX_BYTES).unwrap_or(usize::MAX);
     let text = to_bytes(request.into_body(), limit).await;
     let text = text.map_err(|e| Error::invalid("the manifest", e.to_string()))?;
-    // The pusher may have held the body back until after the loss of the role.
+    // The pusher may have held the body back until after the loss of the role, and have given the name to another app.
     if let Some(pusher) = pusher {
-        check_developer(&pusher, &name, None).await?;
+        check_developer(&pusher, &app.id, None).await?;
         // Builds store their steps through a registry on the loopback, which has no pusher.
         if tag(&app, &reference).is_ok_and(|tag| is_step(&tag)) {
             let why =

@@ -1,10 +1,10 @@
 //! Every way in for code needs a developer of the app.
 
-use std::{collections::BTreeMap, fs};
+use std::{collections::BTreeMap, fs, net::SocketAddr};
 
 use flynn_controller::{
     http::{Client, Secret},
-    model::{App, AuditQuery, Grant, Login, NewAccount, Place, Role},
+    model::{App, AppUpdate, AuditQuery, Grant, Login, NewAccount, Place, Role},
 };
 use flynn_discovery::http::Client as Http;
 use http::{HeaderMap, Method, header};
@@ -17,6 +17,7 @@ use tokio::{
 use crate::{
     tiny::Tiny,
     town::eventually,
+    uploads::archive,
     webhooks::{call, serve_repository},
 };
 
@@ -149,6 +150,70 @@ async fn uploads_images_and_webhooks_refuse_all_but_developers() {
     }
 }
 
+/// Begins a request, and waits until the receiver asks for its body. The result sends the body, and returns the answer.
+async fn hold_back(
+    receiver: SocketAddr,
+    request: &str,
+    token: &str,
+    body: &[u8],
+) -> impl AsyncFnOnce() -> String {
+    let head = format!(
+        "{request} HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {token}\r\n\
+         Content-Length: {}\r\nExpect: 100-continue\r\nConnection: close\r\n\r\n",
+        body.len()
+    );
+    let mut stream = TcpStream::connect(receiver).await.unwrap();
+    stream.write_all(head.as_bytes()).await.unwrap();
+    let mut go_on = *b"HTTP/1.1 ??? Continue\r\n\r\n";
+    stream.read_exact(&mut go_on).await.unwrap();
+    assert!(go_on.starts_with(b"HTTP/1.1 100"));
+    async move || {
+        stream.write_all(body).await.unwrap();
+        let mut answer = Vec::new();
+        stream.read_to_end(&mut answer).await.unwrap();
+        String::from_utf8_lossy(&answer).into_owned()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_push_that_is_held_back_gets_no_rights_from_the_next_app_with_its_name() {
+    let mut tiny = Tiny::new().await;
+    let token = person(&mut tiny, "bob", Role::Developer, "tiny").await;
+    let blobs = tiny.town.blobs.clone();
+    let change = |it: flynn_receive::ReceiverBuilder| it.with_images(blobs, BTreeMap::new());
+    let receiver = tiny.town.second_receiver(change).await;
+    let (client, own) = (&tiny.town.client, tiny.town.app("own").await);
+    let grant = Grant {
+        role: Role::Developer,
+        place: Place::app(&*own.name),
+    };
+    client.grant("bob", &grant).await.unwrap();
+    let rename = async |app: &str, name: &str| {
+        let update = AppUpdate {
+            name: Some(name.to_owned()),
+            ..AppUpdate::default()
+        };
+        client.update_app(app, &update).await.unwrap();
+    };
+
+    rename("tiny", "tmp").await;
+    let code = archive(&tiny.checkout.dir).await;
+    let upload = hold_back(receiver.http, "POST /apps/tmp/deploy", &token, &code).await;
+    let manifest = hold_back(receiver.http, "PUT /v2/tmp/manifests/a", &token, b"{}").await;
+    rename("tmp", "tiny").await;
+    for route in client.routes("tiny").await.unwrap() {
+        let id = route.id.to_string();
+        client.delete_route("tiny", &id).await.unwrap();
+    }
+    rename("own", "tmp").await;
+    client.revoke("bob", &Place::app("tiny")).await.unwrap();
+
+    for answer in [upload().await, manifest().await] {
+        assert!(answer.contains("does not exist"), "{answer}");
+        assert!(!answer.contains("app detected"), "{answer}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_manifest_that_is_held_back_does_not_outlive_its_account() {
     let mut tiny = Tiny::new().await;
@@ -156,19 +221,15 @@ async fn a_manifest_that_is_held_back_does_not_outlive_its_account() {
     let blobs = tiny.town.blobs.clone();
     let change = |it: flynn_receive::ReceiverBuilder| it.with_images(blobs, BTreeMap::new());
     let receiver = tiny.town.second_receiver(change).await;
-    let head = format!(
-        "PUT /v2/tiny/manifests/latest HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {token}\r\n\
-         Content-Length: 2\r\nExpect: 100-continue\r\nConnection: close\r\n\r\n"
-    );
-    let mut stream = TcpStream::connect(receiver.http).await.unwrap();
-    stream.write_all(head.as_bytes()).await.unwrap();
-    let mut go_on = *b"HTTP/1.1 ??? Continue\r\n\r\n";
-    stream.read_exact(&mut go_on).await.unwrap();
-    assert!(go_on.starts_with(b"HTTP/1.1 100"));
+    let held = hold_back(
+        receiver.http,
+        "PUT /v2/tiny/manifests/latest",
+        &token,
+        b"{}",
+    )
+    .await;
     tiny.town.client.delete_account("bob").await.unwrap();
-    stream.write_all(b"{}").await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
+    let answer = held().await;
     assert!(answer.starts_with("HTTP/1.1 403"), "{answer}");
 }
 

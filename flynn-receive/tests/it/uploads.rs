@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// The developer's files, packed as the command packs them.
-async fn archive(dir: &Path) -> Vec<u8> {
+pub(crate) async fn archive(dir: &Path) -> Vec<u8> {
     let mut tar = tokio::process::Command::new("tar");
     tar.args(["-cz", "--exclude=.git", "."]).current_dir(dir);
     tar.output().await.unwrap().stdout

@@ -304,9 +304,10 @@ async fn attempt(
         Err(error) => (Err(error), None),
     };
     // Delete the record at once: the app writes again, and a repeated restore would discard those writes.
-    let deleted = match sent.is_ok() || !is_changed {
-        true => archive.delete(&name_of(&record.database), |_| true).await,
-        false => Ok(()),
+    let deleted = match (&sent, is_changed) {
+        (Ok(()), _) => delete_finished(archive, &record.database).await,
+        (Err(_), false) => archive.delete(&name_of(&record.database), |_| true).await,
+        (Err(_), true) => Ok(()),
     };
     // The time for a repeat counts from the end of the restore, which may have taken hours.
     if sent.is_ok() && record.undo.why_earlier.is_none() && undo == record.undo.time {
@@ -329,6 +330,28 @@ async fn attempt(
         tracing::warn!(primary, error = %one_line(&error), "the backup after a restore failed");
     }
     Ok(undo)
+}
+
+/// Deletes the record of a finished restore. It tries for as long as a member would repeat that restore, and more often than a
+/// member needs to take the record for abandoned.
+async fn delete_finished(archive: &Archive, database: &str) -> Result<()> {
+    let (name, deadline) = (name_of(database), Instant::now() + MEMORY_OF_DELETED);
+    let mut is_logged = false;
+    loop {
+        match archive.delete(&name, |_| true).await {
+            Err(error) if Instant::now() < deadline => {
+                if !std::mem::replace(&mut is_logged, true) {
+                    tracing::warn!(
+                        database,
+                        error = %one_line(&error),
+                        "a restore is complete, but its record cannot be deleted: bring the blob store back before this program restarts, or the restore is repeated"
+                    );
+                }
+                sleep(HEARTBEAT).await;
+            }
+            deleted => return deleted,
+        }
+    }
 }
 
 /// May the tombstone of such a record have expired? A returning server can then bring back the record of a finished restore.

@@ -34,6 +34,8 @@ struct Fake {
     bytes: u64,
     load_hours: u64,
     send_hours: u64,
+    /// A directory that is away for a minute after a database is sent.
+    lost_dir: Option<PathBuf>,
 }
 
 #[async_trait]
@@ -135,6 +137,14 @@ impl Dump for Fake {
 
     async fn send(&self, _: &str, _: &str) -> Result<()> {
         pass(self.send_hours).await;
+        if let Some(dir) = self.lost_dir.clone() {
+            let away = dir.with_extension("away");
+            fs::rename(&dir, &away).unwrap();
+            tokio::spawn(async move {
+                sleep(Duration::from_secs(60)).await;
+                fs::rename(away, dir).unwrap();
+            });
+        }
         Ok(())
     }
 }
@@ -164,6 +174,7 @@ async fn fake() -> (Fake, TempDir, MutexGuard<'static, ()>) {
         bytes: 0,
         load_hours: 0,
         send_hours: 0,
+        lost_dir: None,
     };
     (server, dir, alone)
 }
@@ -208,6 +219,16 @@ async fn a_backup_that_loads_for_hours_is_restored() {
     (server.load_hours, server.send_hours) = (3, 12);
     let restored = server.restore_at("primary", "shop", FIRST).await.unwrap();
     assert_eq!(restored.no_undo, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restore_that_ends_while_the_blob_store_is_down_leaves_no_record_to_repeat() {
+    let (mut server, dir, _alone) = fake().await;
+    let blobs = dir.path().join("blobs");
+    server.lost_dir = Some(blobs.clone());
+    server.restore_at("primary", "shop", FIRST).await.unwrap();
+    assert!(blobs.exists());
+    assert!(!server.archive.has(&name_of("shop")).await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]

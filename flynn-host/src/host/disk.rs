@@ -9,7 +9,8 @@ mod measure;
 
 use std::{
     collections::{HashMap, HashSet},
-    io,
+    fs, io,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -17,7 +18,7 @@ use std::{
 
 use flynn_sched::spec::Partition;
 use rustix::{
-    fs::{Mode, OFlags, open, statvfs},
+    fs::{Mode, OFlags, open, statfs, statvfs},
     io::Errno,
 };
 use tokio::{
@@ -116,6 +117,8 @@ async fn make_room(
     let shared = Arc::clone(machine);
     let looked = spawn_blocking(move || {
         let jobs_dir = &shared.jobs_dir;
+        let is_elsewhere = |dir: &PathBuf| is_on_another_disk(dir, jobs_dir);
+        quotas.retain(|quota| quota.volume.is_none() || !quota.dirs.iter().any(is_elsewhere));
         let scan = |max_files| measure(&quotas, jobs_dir, &containers, max_files, room.unit);
         // A quick scan finds a job that writes large files. Accept its result only if killing that job ends the shortage.
         let worst = furthest_over(&quotas, &scan(QUICK_SCAN), room.lacking_bytes);
@@ -156,6 +159,20 @@ async fn make_room(
     };
     let _ = timeout(CLEARING, cleared).await;
     true
+}
+
+/// Is `volume` surely on another disk than the data directory, which holds `jobs_dir`? Then it has no part in a shortage.
+pub(super) fn is_on_another_disk(volume: &Path, jobs_dir: &Path) -> bool {
+    let look = |dir: &Path| Some((fs::metadata(dir).ok()?.dev(), statfs(dir).ok()?));
+    let (Some((device, disk)), Some((data_device, data_disk))) =
+        (look(volume), jobs_dir.parent().and_then(look))
+    else {
+        return false;
+    };
+    // A btrfs subvolume or an overlay has its own device number, but the size of its disk. Datasets of one ZFS pool differ in both.
+    let may_share = disk.f_blocks == data_disk.f_blocks
+        || (disk.f_type == data_disk.f_type && disk.f_type as u64 == ZFS);
+    device != data_device && !may_share
 }
 
 /// Does the job run, and is it a user's? The platform's own jobs are needed to make room.
@@ -354,6 +371,8 @@ const PROTECTED_BYTES: u64 = 100 << 20;
 const RESERVED_BYTES: u64 = 1 << 30;
 /// The same of inodes.
 const RESERVED_FILES: u64 = 10_000;
+/// The kernel's number for ZFS.
+const ZFS: u64 = 0x2fc1_2fc1;
 
 #[cfg(test)]
 mod tests {
@@ -372,6 +391,16 @@ mod tests {
             !is_short(0, 0, 500, false),
             "some file systems do not count inodes"
         );
+    }
+
+    #[test]
+    fn only_a_volume_that_is_surely_on_another_disk_has_no_part_in_a_shortage() {
+        let dir = tempfile::tempdir().unwrap();
+        let [jobs, volume] = ["jobs", "volume"].map(|name| dir.path().join(name));
+        assert!(!is_on_another_disk(&volume, &jobs), "it cannot be read");
+        fs::create_dir(&volume).unwrap();
+        assert!(!is_on_another_disk(&volume, &jobs));
+        assert!(is_on_another_disk(Path::new("/proc"), &jobs));
     }
 
     #[test]
@@ -461,12 +490,12 @@ mod tests {
     fn a_job_that_hides_its_files_is_chosen_whatever_its_limit() {
         let dir = tempfile::tempdir().unwrap();
         let [deep, outer] = ["deep", "outer"].map(|name| dir.path().join(name));
-        std::fs::create_dir(&deep).unwrap();
+        fs::create_dir(&deep).unwrap();
         // Until the innermost path is too long to be opened.
         for _ in 0..25 {
-            std::fs::create_dir(&outer).unwrap();
-            std::fs::rename(&deep, outer.join("x".repeat(200))).unwrap();
-            std::fs::rename(&outer, &deep).unwrap();
+            fs::create_dir(&outer).unwrap();
+            fs::rename(&deep, outer.join("x".repeat(200))).unwrap();
+            fs::rename(&outer, &deep).unwrap();
         }
         let quotas = [Quota {
             job: JobId::parse("hides").unwrap(),

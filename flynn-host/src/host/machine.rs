@@ -22,7 +22,7 @@ use tokio::sync::watch;
 
 use super::{
     Callers, JobView,
-    disk::{FULL_SCAN, Growth, Quota, Unit, measure},
+    disk::{FULL_SCAN, Growth, Quota, Unit, is_on_another_disk, measure},
     draining::Draining,
     environment::{Sources, environment},
 };
@@ -292,7 +292,11 @@ impl Machine {
         }
         let quota = volume_quota(job, volume, dir.to_owned());
         let jobs_dir = self.jobs_dir.clone();
-        let scan = move || Ok(measure(&[quota], &jobs_dir, &[], FULL_SCAN, Unit::Bytes)[0]);
+        let dir = dir.to_owned();
+        let scan = move || match is_on_another_disk(&dir, &jobs_dir) {
+            true => Ok(0),
+            false => Ok(measure(&[quota], &jobs_dir, &[], FULL_SCAN, Unit::Bytes)[0]),
+        };
         let used = blocking(scan).await?;
         if used <= size {
             return Ok(());

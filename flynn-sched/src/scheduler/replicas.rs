@@ -211,7 +211,11 @@ fn release_leaving<'s>(
 ) -> Vec<&'s Arc<Job>> {
     let is_up = |job: &&Arc<Job>| job.status.phase == Phase::Up;
     let (mut up, down): (Vec<_>, Vec<_>) = roster.leaving.iter().copied().partition(is_up);
-    let keep = count.saturating_sub(roster.staying.iter().filter(|job| is_up(job)).count());
+    let mut serving: Vec<_> = roster.staying.iter().copied().filter(is_up).collect();
+    if !up.is_empty() {
+        serving.retain(|job| !awaits_confirmation(cell, proposal, &[*job]));
+    }
+    let keep = count.saturating_sub(serving.len());
     by_expendability(cell, &mut up);
     let released = up.len().saturating_sub(keep);
     let mut kept = up.split_off(released);

@@ -103,6 +103,24 @@ fn many_hosts_that_drain_at_once_are_emptied_without_a_gap_where_there_is_room()
 }
 
 #[test]
+fn a_job_stays_on_a_draining_host_until_a_returned_host_has_confirmed_its_own() {
+    let cell = cell(&["a"], 100);
+    cell.put_group(service(1, None, 10));
+    run(&cell, SECOND);
+    cell.join(host("b", 100)).unwrap();
+    cell.lose(&host_id("a"));
+    run(&cell, MINUTE);
+    assert_eq!(left_on(&cell, "b"), 1);
+    cell.join(draining("b", 100)).unwrap();
+    cell.bring_back(&host_id("a"));
+    // A simulated host needs at least 20 ms to report.
+    run(&cell, Duration::from_millis(10));
+    assert_eq!(cell.counters().stopped, 0, "{}", cell.log());
+    run(&cell, SECOND);
+    assert_eq!((left_on(&cell, "a"), left_on(&cell, "b")), (1, 0));
+}
+
+#[test]
 fn a_job_that_is_to_move_moves_and_another_may_take_its_place() {
     let cell = cell(&["a", "b"], 10);
     cell.put_group(service(1, None, 10));

@@ -153,8 +153,9 @@ impl Agenda {
             let has_room = cell.group(id).is_some_and(|group| {
                 let need = Need::of(group);
                 let is_bound = || cell.quota(&group.spec.namespace).is_some();
-                gained.iter().any(|host| obstacle(host, &need).is_none())
-                    || !gained.is_empty() && is_bound()
+                gained.iter().any(|host| {
+                    obstacle(host, &need).is_none() || may_replace_on(cell, group, host)
+                }) || !gained.is_empty() && is_bound()
             });
             if has_quota_news || has_room {
                 due.insert(id.clone());
@@ -162,4 +163,12 @@ impl Agenda {
         }
         due
     }
+}
+
+/// Has an omni group an outdated job on the host? Its successor may fit in its place, although not beside it.
+fn may_replace_on(cell: &ClusterState, group: &Group, host: &HostState) -> bool {
+    matches!(group.kind, GroupKind::Omni { .. })
+        && cell.jobs_on(host.id()).any(|job| {
+            job.group == group.id && !job.status.phase.is_final() && !job.is_current(group)
+        })
 }

@@ -9,7 +9,7 @@ use crate::{
     scheduler::{
         Proposal, ServiceScheduler,
         backoff::Held,
-        preemption::{Scope, make_room},
+        preemption::{Scope, can_make_room, make_room},
         replicas::describe,
         roster::{Roster, by_expendability, must_leave},
     },
@@ -117,9 +117,8 @@ pub(super) fn schedule(
         }
         if !spot.old.is_empty() {
             // There is no room for both.
-            for job in &spot.old {
-                proposal.stop(&group.id, &job.id);
-            }
+            let why = stop_old(cell, proposal, group, &spot);
+            blocked = blocked.or(why);
             continue;
         }
         proposal.wait_for_room(group);
@@ -135,6 +134,33 @@ pub(super) fn schedule(
         ..GroupStatus::default()
     };
     proposal.note(group, status);
+}
+
+/// Stops the old jobs of a host if a new job can take their place. Otherwise they stay, and the reason is returned.
+fn stop_old(
+    cell: &ClusterState,
+    proposal: &mut Proposal<'_>,
+    group: &Group,
+    spot: &Spot<'_>,
+) -> Option<String> {
+    let id = spot.host.id();
+    for job in &spot.old {
+        proposal.board().release(id, &group.id, &job.spec);
+    }
+    let fits = proposal.has_room_on(group, id)
+        || (group.priority > Group::PRIORITY && can_make_room(proposal, cell, group, id));
+    let why = (!fits).then(|| proposal.why_not_on(group, id));
+    for job in &spot.old {
+        // The room is free only when the job has ended.
+        proposal.board().claim(id, &group.id, &job.spec);
+        if fits {
+            proposal.stop(&group.id, &job.id);
+        }
+    }
+    if !fits {
+        proposal.wait_for_room(group);
+    }
+    why
 }
 
 /// A host, with the group's jobs on it.

@@ -83,6 +83,17 @@ pub(super) fn make_room(
     coming
 }
 
+/// Could [`make_room`] make room for one job of the group on this host? Nothing is stopped.
+pub(super) fn can_make_room(
+    proposal: &mut Proposal<'_>,
+    cell: &ClusterState,
+    group: &Group,
+    id: &HostId,
+) -> bool {
+    proposal.board().quota_exceeded(&group.spec).is_none()
+        && plan(proposal, cell, group, id, Scope::Host(id)).is_some()
+}
+
 /// The hosts to choose from, the cheapest on top. Like the placer, it looks only at a sample of a large cell.
 fn first_plans(
     proposal: &mut Proposal<'_>,

@@ -168,16 +168,21 @@ impl<'a> Proposal<'a> {
 
     /// Starts one job of the group on this host, if there is room.
     pub(super) fn start_on(&mut self, group: &Group, host: &HostId) -> bool {
-        let need = Need::of(group);
-        let known = self.board.host(host);
-        let is_able = known.is_some_and(|host| obstacle(host, &need).is_none())
-            && self.board.quota_exceeded(need.spec).is_none();
+        let is_able = self.has_room_on(group, host);
         if is_able {
             self.board.claim(host, &group.id, &group.spec);
             let job = self.new_job(group, host.clone());
             self.change(&group.id, Change::Start(Arc::new(job)));
         }
         is_able
+    }
+
+    /// Is there room for another job of the group on this host, and in its quota?
+    pub(super) fn has_room_on(&self, group: &Group, host: &HostId) -> bool {
+        let need = Need::of(group);
+        let known = self.board.host(host);
+        known.is_some_and(|host| obstacle(host, &need).is_none())
+            && self.board.quota_exceeded(need.spec).is_none()
     }
 
     /// Why there is no room for another job of the group on this host.

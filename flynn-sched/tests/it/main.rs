@@ -14,6 +14,7 @@ mod fixture;
 mod gangs;
 mod leaving;
 mod multitudes;
+mod omni;
 mod own;
 mod parity;
 mod placement;

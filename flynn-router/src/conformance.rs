@@ -31,6 +31,7 @@ macro_rules! route_store_conformance {
             what_was_put_is_read_back,
             the_list_is_oldest_first,
             a_second_route_for_the_same_domain_and_path_is_refused_with_the_first,
+            another_spelling_of_a_path_is_the_same_path,
             a_second_route_for_the_same_port_is_refused,
             a_refused_route_changes_nothing,
             another_path_of_the_same_domain_is_another_route,
@@ -113,6 +114,26 @@ pub async fn a_second_route_for_the_same_domain_and_path_is_refused_with_the_fir
         Err(Error::Duplicate { route }) => assert_eq!(*route, first),
         other => panic!("{other:?}"),
     }
+}
+
+/// Routers decode paths, so a second spelling would take the traffic of the first, without its password.
+pub async fn another_spelling_of_a_path_is_the_same_path(store: Arc<impl RouteStore + ?Sized>) {
+    for (domain, path, spelling) in [
+        ("a.com", "/admin", "/%61dmin"),
+        ("*.a.com", "/a%2Fb", "/a/b"),
+        ("*", "/", "/%2f"),
+    ] {
+        let (mut first, second) = (http(domain, path), http(domain, spelling));
+        store.put(first.clone(), Condition::Absent).await.unwrap();
+        match store.put(second.clone(), Condition::Absent).await {
+            Err(Error::Duplicate { route }) => assert_eq!(*route, first),
+            other => panic!("{other:?}"),
+        }
+        first.rule = second.rule;
+        store.put(first, Condition::Present).await.unwrap();
+    }
+    let other = http("a.com", "/%2561dmin");
+    store.put(other, Condition::Absent).await.unwrap();
 }
 
 /// Ports are unique too.

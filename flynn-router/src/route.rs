@@ -11,14 +11,14 @@ use flynn_discovery::ServiceName;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::names::escape;
+pub(crate) use self::names::{escape, unescape};
 use self::wire::Wire;
 pub use self::{
     basic_auth::BasicAuth,
     names::{Domain, PathPrefix, RouteId},
     policy::{Delay, HttpPolicy, RateLimit, RedirectTo, Split},
 };
-use crate::{Certificate, Result, error::invalid};
+use crate::{Certificate, Result, error::invalid, table::is_same_prefix};
 
 /// Sends the traffic that fits [`rule`](Self::rule) to the instances of a service.
 ///
@@ -238,11 +238,13 @@ impl Rule {
         }
     }
 
-    /// Do both take the same traffic?
+    /// Do both take the same traffic? The paths `/admin` and `/%61dmin` do.
     #[must_use]
     pub fn collides(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Http(a), Self::Http(b)) => a.domain == b.domain && a.path == b.path,
+            (Self::Http(a), Self::Http(b)) => {
+                a.domain == b.domain && is_same_prefix(a.path.as_str(), b.path.as_str())
+            }
             (Self::Tcp { port: a, .. }, Self::Tcp { port: b, .. })
             | (Self::Udp { port: a }, Self::Udp { port: b }) => a == b,
             (Self::Tls { domain: a, .. }, Self::Tls { domain: b, .. }) => a == b,

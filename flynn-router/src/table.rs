@@ -111,7 +111,7 @@ impl<T> Default for Paths<T> {
 impl<T> Paths<T> {
     fn insert(&mut self, prefix: &PathPrefix, target: T) {
         let plain = plain(prefix.as_str());
-        let bare = plain.strip_suffix(b"/").unwrap_or(&plain);
+        let bare = without_last_slash(&plain);
         self.deepest = self.deepest.max(slashes(bare).count());
         match self.find(bare) {
             Ok(i) => self.by_prefix[i].1 = target,
@@ -139,6 +139,15 @@ impl<T> Paths<T> {
             end = slashes(&path[..end]).next_back().unwrap_or(0);
         }
     }
+}
+
+/// Does a table take these two prefixes for one?
+pub(crate) fn is_same_prefix(a: &str, b: &str) -> bool {
+    without_last_slash(&plain(a)) == without_last_slash(&plain(b))
+}
+
+fn without_last_slash(path: &[u8]) -> &[u8] {
+    path.strip_suffix(b"/").unwrap_or(path)
 }
 
 fn slashes(path: &[u8]) -> impl DoubleEndedIterator<Item = usize> {

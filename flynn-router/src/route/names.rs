@@ -198,6 +198,11 @@ pub(crate) fn escape(text: &str) -> String {
     text.replace('%', "%25").replace('/', "%2F")
 }
 
+/// The text that [`escape`] was given.
+pub(crate) fn unescape(segment: &str) -> String {
+    segment.replace("%2F", "/").replace("%25", "%")
+}
+
 /// Prints and parses names; each has a method `parse`.
 macro_rules! name_like {
     ($($name:ident),*) => {$(

@@ -15,7 +15,10 @@ use futures::{
 
 use super::{KeyChange, RouteStore, StoredRoute, certificate};
 use crate::{
-    Error, PrivateKey, Result, Route, RouteId, Rule, error::discovery_error, route::escape,
+    Error, PrivateKey, Result, Route, RouteId, Rule,
+    error::discovery_error,
+    route::{escape, unescape},
+    table::is_same_prefix,
 };
 
 /// Routes in discovery's store: a typed view over a [`Backend`].
@@ -71,6 +74,24 @@ impl DiscoveryRouteStore {
         key.map_err(discovery_error("naming a route"))
     }
 
+    /// The names whose holders would collide with `rule`. A name has the path as it was written, and a path has many spellings.
+    ///
+    /// A transaction can only require that one name is free. So two spellings that are written at the same moment may both be stored.
+    async fn colliding_names(&self, rule: &Rule) -> Result<Vec<Key>> {
+        let Some(http) = rule.as_http() else {
+            return Ok(vec![self.name(rule)?]);
+        };
+        let domain = self.names.prefix(format!("http/{}/", http.domain));
+        let domain = domain.map_err(discovery_error("naming a route"))?;
+        let names = list_all(&*self.backend, &domain).await;
+        let names = names.map_err(discovery_error("listing the names of routes"))?;
+        let is_same = |path: &str| is_same_prefix(&unescape(path), http.path.as_str());
+        let names = names.into_iter().map(|entry| entry.key);
+        Ok(names
+            .filter(|name| domain.strip(name).is_some_and(is_same))
+            .collect())
+    }
+
     async fn entry(&self, id: &RouteId) -> Result<Option<Entry>> {
         let entry = self.backend.get(&self.route_key(id)).await;
         entry.map_err(discovery_error("reading a route"))
@@ -116,9 +137,13 @@ impl DiscoveryRouteStore {
         let name = self.name(&route.rule)?;
         let old_name = present.map(|old| self.name(&old.rule)).transpose()?;
         if old_name.as_ref() != Some(&name) {
-            if let Some(route) = self.holder(&name).await? {
-                let route = Box::new(route);
-                return Err(Error::Duplicate { route });
+            for other in self.colliding_names(&route.rule).await? {
+                if old_name.as_ref() != Some(&other)
+                    && let Some(route) = self.holder(&other).await?
+                {
+                    let route = Box::new(route);
+                    return Err(Error::Duplicate { route });
+                }
             }
             change.compares.extend(Condition::Absent.on(&name));
             change.ops.push(Op::put(name, id.to_string()));

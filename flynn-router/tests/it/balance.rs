@@ -1,8 +1,9 @@
 //! Which backends get requests, when some are far, fail or hang.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use flynn_discovery::{Instance, RegisterOptions};
+use flynn_router::RoundRobin;
 use tokio::time::timeout;
 
 use crate::{
@@ -100,4 +101,26 @@ async fn backends_of_the_same_zone_are_preferred_while_there_are_any() {
         all_are(&stage, "far").await.then_some(())
     })
     .await;
+}
+
+#[tokio::test]
+async fn the_given_balancer_chooses_the_backends() {
+    let (a, b) = tokio::join!(Backend::named("a"), Backend::named("b"));
+    let scene = Scene::simple(&[a.addr, b.addr]).await;
+    let balancer = Arc::new(RoundRobin::default());
+    let stage = scene
+        .start_with(|builder| builder.with_balancer(balancer))
+        .await;
+    until("the router to know both", async || {
+        (stage.monitor.backends().len() == 2).then_some(())
+    })
+    .await;
+    // The default balancer chooses at random between idle backends.
+    let mut last = stage.get("test", "/").await;
+    for _ in 0..20 {
+        let next = stage.get("test", "/").await;
+        assert_eq!(next.0, 200);
+        assert_ne!(next, last);
+        last = next;
+    }
 }

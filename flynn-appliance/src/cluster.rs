@@ -67,6 +67,8 @@ pub struct Local {
     pub id: InstanceId,
     /// May it found the cluster alone? It then acknowledges alone until it has a copy.
     pub is_singleton: bool,
+    /// How many members must be alive before it founds a cluster that the store does not know.
+    pub founders: usize,
     /// The role of its server, if known.
     pub role: Option<Role>,
     /// The last link that its server reported in that role.
@@ -84,6 +86,7 @@ impl Local {
         Self {
             id,
             is_singleton,
+            founders: 2,
             role: None,
             link: None,
             detached_since: None,
@@ -169,7 +172,9 @@ pub fn next(
     let is_alive = |id: &InstanceId| peers.contains_key(id);
     let Some(state) = state else {
         // If members have data, the store has lost the state. Only an operator knows which member was the primary.
-        let is_new = local.is_singleton || !peers.values().any(|peer| peer.has_data);
+        // A member that is not alive yet may have data, too.
+        let are_empty = peers.len() >= local.founders && !peers.values().any(|peer| peer.has_data);
+        let is_new = local.is_singleton || are_empty;
         return match found(peers, local) {
             Some(state) if is_new => Step::Change(state),
             _ => Step::Be(Role::Wait),

@@ -40,6 +40,7 @@ use crate::{
 pub struct Settings {
     service: ServiceName,
     is_singleton: bool,
+    founders: usize,
     lease: Duration,
 }
 
@@ -54,6 +55,7 @@ impl Settings {
         Self {
             service,
             is_singleton: false,
+            founders: 2,
             lease: Self::LEASE,
         }
     }
@@ -63,6 +65,14 @@ impl Settings {
     #[must_use]
     pub fn singleton(mut self) -> Self {
         self.is_singleton = true;
+        self
+    }
+
+    /// Lets a new cluster begin only when so many members are alive, instead of two. Give the number of all hosts: after the loss of
+    /// the store, two empty ones would otherwise begin anew, and the one with the data would copy theirs.
+    #[must_use]
+    pub fn with_founders(mut self, members: usize) -> Self {
+        self.founders = members;
         self
     }
 
@@ -98,7 +108,10 @@ impl Member {
         let (told, status) = watch::channel(Status::default());
         let (stop, stopped) = oneshot::channel();
         let worker = Worker {
-            local: Local::new(datastore.id().clone(), settings.is_singleton),
+            local: Local {
+                founders: settings.founders,
+                ..Local::new(datastore.id().clone(), settings.is_singleton)
+            },
             had_data: datastore.has_data(),
             backend,
             registry,

@@ -170,7 +170,7 @@ async fn run(file: PathBuf, host: Option<IpAddr>, found: bool) -> Result<()> {
     let settings = Settings::new(config.service()?);
     let settings = match *config.hosts {
         [_] => settings.singleton(),
-        _ => settings,
+        _ => settings.with_founders(config.hosts.len()),
     };
     let work = async |backend| {
         let member = Member::start(backend, settings, Arc::clone(&server) as _)?;
@@ -202,11 +202,16 @@ async fn status(file: PathBuf) -> Result<ExitCode> {
     let status = Status::read(&*config.connect().await?, &service).await?;
     let Some(state) = &status.state else {
         if status.peers.iter().any(|peer| peer.has_data) {
+            let clear = match config.store {
+                None => format!(", delete {} on all", config.dir.join("discovery").display()),
+                Some(_) => String::new(),
+            };
             bail!(
-                "the store knows nothing of {service}, but hosts have data: run the last primary with only itself in hosts, then all as before"
+                "the store knows nothing of {service}, but hosts have data: stop all hosts{clear}, run the last primary with only itself in hosts, then stop it and run all as before"
             );
         }
-        bail!("{service} has not begun yet: start a second host");
+        let (alive, all) = (status.peers.len(), config.hosts.len());
+        bail!("{service} has not begun yet, and {alive} of its {all} hosts run: start them all");
     };
     let chain: Vec<_> = state.chain().collect();
     let rows = status.peers.iter().map(|peer| {

@@ -345,6 +345,21 @@ fn nobody_founds_a_cluster_over_data_unless_told_to() {
     assert!(matches!(found(true, true), Step::Change(_)));
 }
 
+/// The third one may be the only one whose disk has survived.
+#[test]
+fn two_empty_members_wait_for_the_third_founder() {
+    let mut world = World::new(3, now());
+    let local = Local {
+        founders: 3,
+        ..Local::new(id(0), false)
+    };
+    for i in 0..3 {
+        world.happens(Event::Start(i));
+        let step = next(None, &world.peers, &local, now());
+        assert_eq!(matches!(step, Step::Change(_)), i == 2);
+    }
+}
+
 /// It began when its host was the only one, and nobody restarts it when others join.
 #[test]
 fn a_primary_that_began_alone_takes_its_first_copy_as_its_sync() {

@@ -155,8 +155,8 @@ pub async fn serve(
                 if let Some(answer) = (&mut answer).now_or_never() {
                     let answer = answer.ok().flatten();
                     let _ = answer.map(|answer| udp.try_send_to(&answer, client));
-                } else if questions.len() < MAX_WAITING
-                    && let Some(share) = server.take_share(&mut waiting, client.ip())
+                } else if let Some(share) =
+                    waiting.take_up_to(client.ip(), server.allowance(client.ip(), questions.len(), MAX_WAITING))
                 {
                     let udp = Arc::clone(&udp);
                     questions.spawn(async move {
@@ -170,7 +170,8 @@ pub async fn serve(
             stream = tcp.accept(), if connections.len() < MAX_CONNECTIONS => {
                 if let Some((stream, client)) = accepted(stream).await
                     && (connections.len() < MAX_CONNECTIONS / 2 || !server.is_stranger(client.ip()))
-                    && let Some(share) = server.take_share(&mut connected, client.ip())
+                    && let most = server.allowance(client.ip(), connections.len(), MAX_CONNECTIONS)
+                    && let Some(share) = connected.take_up_to(client.ip(), most)
                 {
                     let conversation = Arc::clone(&server).converse(stream, client.ip());
                     connections.spawn(conversation.map(|()| drop(share)));
@@ -288,12 +289,20 @@ impl Server {
         !self.is_here(client) && known.is_some_and(|public| public.is_stranger(client))
     }
 
-    /// Our own address has no limit: all jobs on the host's network share it.
-    fn take_share(&self, shares: &mut Shares, client: IpAddr) -> Option<Arc<()>> {
-        match client == self.own.ip() {
-            true => Some(Arc::default()),
-            false => shares.take(client),
+    /// How many of `total` slots this client may hold, while all clients together hold `used`.
+    fn allowance(&self, client: IpAddr, used: usize, total: usize) -> usize {
+        let free = total.saturating_sub(used);
+        if free == 0 {
+            return 0;
         }
+        // All jobs on the host's network share our own address. It leaves a quarter of the slots that others do not hold.
+        if client == self.own.ip() {
+            return 3 * free;
+        }
+        // The last slots are kept for addresses that hold few. A fraction of the free slots would not be enough: addresses
+        // that come one after the other would soon have them all.
+        let (kept, few) = (total * 3 / 8, total.div_ceil(256));
+        free.saturating_sub(kept).clamp(few, total / 4)
     }
 
     /// Is this client on our machine, at its own address?
@@ -435,3 +444,55 @@ const MAX_SILENCE: Duration = Duration::from_secs(10);
 const HOLD: Duration = Duration::from_secs(5);
 /// After an error.
 const PAUSE: Duration = Duration::from_millis(100);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::StaticSource;
+
+    const OWN: [u8; 4] = [10, 0, 0, 1];
+
+    /// How many of `total` slots each client gets, if one after the other takes all that it can.
+    fn flood(clients: impl IntoIterator<Item = [u8; 4]>, total: usize) -> Vec<usize> {
+        let server = Server {
+            own: SocketAddr::from((OWN, 53)),
+            services: Services::new(Arc::new(StaticSource::new())),
+            resolvers: Resolvers::These(Vec::new()),
+            public: None,
+            forwarded: Mutex::default(),
+            held: Mutex::default(),
+        };
+        let mut shares = Shares::of(total);
+        let (mut slots, mut counts) = (Vec::new(), Vec::new());
+        for client in clients.into_iter().map(IpAddr::from) {
+            let before = slots.len();
+            while let Some(slot) =
+                shares.take_up_to(client, server.allowance(client, slots.len(), total))
+            {
+                slots.push(slot);
+            }
+            counts.push(slots.len() - before);
+        }
+        counts
+    }
+
+    #[tokio::test]
+    async fn a_hundred_flooding_addresses_leave_room_for_another_and_for_the_host() {
+        for total in [MAX_WAITING, MAX_CONNECTIONS] {
+            let counts = flood((0..=100).map(|n| [10, 0, 1, n]).chain([OWN]), total);
+            assert_eq!(counts[0], total / 4);
+            assert!(!counts.contains(&0), "{counts:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn the_hosts_own_address_leaves_room_for_others() {
+        assert_eq!(flood([OWN, [10, 0, 1, 1]], MAX_WAITING), [768, 4]);
+    }
+
+    #[tokio::test]
+    async fn all_addresses_together_hold_no_more_than_the_limit() {
+        let counts = flood((0..=255).map(|n| [10, 0, 1, n]), MAX_WAITING);
+        assert_eq!(counts.iter().sum::<usize>(), MAX_WAITING);
+    }
+}

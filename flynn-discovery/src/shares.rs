@@ -10,19 +10,25 @@ pub(crate) struct Shares {
 }
 
 impl Shares {
-    /// Each address gets a quarter of `total`.
+    /// Shares of a limit of `total` uses.
     pub(crate) fn of(total: usize) -> Self {
         let held = HashMap::new();
         Self { held, total }
     }
 
-    /// Counts one more use until the result is dropped; `None` if the address has its share.
+    /// Counts one more use until the result is dropped; `None` if the address has a quarter of the total.
+    #[cfg(any(feature = "http", test))]
     pub(crate) fn take(&mut self, address: IpAddr) -> Option<Arc<()>> {
+        self.take_up_to(address, self.total / 4)
+    }
+
+    /// Counts one more use until the result is dropped; `None` if the address has `most` uses already.
+    pub(crate) fn take_up_to(&mut self, address: IpAddr, most: usize) -> Option<Arc<()>> {
         if self.held.len() > 2 * self.total {
             self.held.retain(|_, share| Arc::strong_count(share) > 1);
         }
         let share = self.held.entry(address.to_canonical()).or_default();
-        (Arc::strong_count(share) <= self.total / 4).then(|| Arc::clone(share))
+        (Arc::strong_count(share) <= most).then(|| Arc::clone(share))
     }
 }
 

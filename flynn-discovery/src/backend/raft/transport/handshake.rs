@@ -256,12 +256,12 @@ impl Greeter {
             why: why.clone().unwrap_or_default(),
             is_removed,
         };
-        write(stream, &verdict).await?;
+        let written = write(stream, &verdict).await;
         if let Some(why) = why {
+            written?;
             return Err(denied(why));
         }
-        self.accepted.notify_waiters();
-        Ok(Greeted {
+        let greeted = Greeted {
             peer,
             cluster: hello.cluster,
             incarnation: hello.incarnation,
@@ -270,7 +270,11 @@ impl Greeter {
             } else {
                 Purpose::Frames
             },
-        })
+        };
+        // The connection is counted already.
+        written.inspect_err(|_| self.lost(&greeted))?;
+        self.accepted.notify_waiters();
+        Ok(greeted)
     }
 
     /// Notes a sign of life. `false` if another process of this member has connected since, or if the member was
@@ -540,6 +544,37 @@ mod tests {
         tokio::time::advance(ALIVE).await;
         meet(&newer, &b).await.0.unwrap();
         assert!(!b.hears(&first.unwrap()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_member_that_ends_before_the_verdict_is_accepted_when_it_starts_again() {
+        let (a, b) = (greeter("a", "cell", "token"), greeter("b", "cell", "token"));
+        let (mut left, mut right) = tokio::io::duplex(1 << 16);
+        let hang_up = async {
+            let hello = Hello {
+                version: VERSION,
+                cell: "cell".to_owned(),
+                from: a.local.id.get(),
+                to: b.local.id.get(),
+                incarnation: a.local.incarnation,
+                nonce: nonce(),
+                ..Hello::default()
+            };
+            write(&mut left, &hello).await.unwrap();
+            let challenge: Challenge = read(&mut left).await.unwrap();
+            let transcript = Transcript {
+                hello: &hello,
+                nonce: &challenge.nonce,
+                incarnation: challenge.incarnation,
+            };
+            let proof = a.prove("connector", &transcript);
+            write(&mut left, &Proof { proof }).await.unwrap();
+            drop(left);
+        };
+        let ((), accepted) = tokio::join!(hang_up, b.accept(&mut right, None));
+        assert!(matches!(accepted, Err(Error::Protocol { .. })));
+        let restarted = greeter("a", "cell", "token");
+        assert_eq!(meet(&restarted, &b).await.0.unwrap(), Welcome::Accepted);
     }
 
     #[tokio::test]

@@ -101,7 +101,7 @@ impl Placer {
                     best = Some((rank, at));
                 }
                 seen += 1;
-                ideal += usize::from(spread == IDEAL);
+                ideal += usize::from(spread == IDEAL && !rank.is_avoided);
             }
             if ideal >= ENOUGH || seen >= MOST {
                 break;
@@ -248,14 +248,17 @@ impl Placer {
                 total += weight * value.min(1.0);
             }
         }
+        let mut is_avoided = false;
         if !host.host.taints.is_empty() {
             let prefers = |effect| effect == TaintEffect::PreferNoSchedule;
             let taint = Taint::untolerated(&host.host.taints, &need.spec.tolerations, prefers);
-            total -= if taint.is_some() { AVOIDED } else { 0.0 };
+            is_avoided = taint.is_some();
+            total -= if is_avoided { AVOIDED } else { 0.0 };
         }
         Rank {
             total,
             jobs: host.live(),
+            is_avoided,
         }
     }
 }
@@ -265,6 +268,8 @@ impl Placer {
 struct Rank {
     total: f64,
     jobs: u32,
+    /// The host has a taint with the effect `PreferNoSchedule` that the job does not tolerate.
+    is_avoided: bool,
 }
 
 /// Of equally good hosts, the one with fewer jobs is better, then the one with the lower id.

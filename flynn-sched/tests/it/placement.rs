@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use flynn_sched::{
     ClusterState, Constraint, Host, JobSpec, Placer, Transaction,
+    host::{Taint, TaintEffect},
     placement::{Board, Filter, HostState, LeastLoaded, Need, Score},
 };
 use proptest::prelude::*;
@@ -54,6 +55,20 @@ fn load_is_evened_out_or_hosts_are_filled_one_by_one() {
         places(&Placer::packing(), &state, &spec(35), 4),
         ["b", "b", "a", "a"]
     );
+}
+
+#[test]
+fn the_search_goes_on_past_hosts_that_prefer_no_jobs() {
+    let mut hosts = ["a", "b", "c", "d", "e", "f", "g", "h", "i"].map(|id| host(id, 100));
+    for tainted in &mut hosts[..8] {
+        tainted.taints.push(Taint {
+            key: "dedicated".to_owned(),
+            value: String::new(),
+            effect: TaintEffect::PreferNoSchedule,
+        });
+    }
+    let state = cell(&hosts);
+    assert_eq!(places(&Placer::packing(), &state, &spec(60), 2), ["i", "a"]);
 }
 
 #[test]

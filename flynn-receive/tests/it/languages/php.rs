@@ -181,11 +181,13 @@ async fn php_hides_the_files_of_composer_when_it_serves_the_whole_repository() {
         site.file(name, "{}");
     }
     site.file("index.php", "").file("js/vendor/a.js", "shown");
+    site.file("flynn.toml", "")
+        .file("Procfile", "worker: true\n");
     let built = site.build().await.unwrap();
     let slug = site.unpack();
     let mut web = Process::start(slug.path(), &built.processes["web"], &[]);
     assert!(web.get("/js/vendor/a.js").await.ends_with("shown"));
-    for name in hidden {
+    for name in hidden.into_iter().chain(["flynn.toml", "Procfile"]) {
         let answer = web.get(&format!("/{name}")).await;
         assert!(answer.starts_with("HTTP/1.1 403"), "{name}: {answer}");
     }

@@ -284,6 +284,7 @@ async fn a_site_at_the_root_does_not_show_what_is_for_the_platform() {
     workshop
         .file("index.html", "hello")
         .file("Staticfile", "# here\n")
+        .file("-draft.html", "draft")
         .file(".slugignore", "/drafts\n")
         .file("drafts/plan.html", "secret")
         .file(".well-known/security.txt", "contact")
@@ -293,6 +294,7 @@ async fn a_site_at_the_root_does_not_show_what_is_for_the_platform() {
     let site = slug.path().join(".flynn/site");
     assert!(site.join("index.html").is_file());
     assert!(site.join("public/image.txt").is_file());
+    assert!(site.join("-draft.html").is_file());
     assert!(site.join(".well-known/security.txt").is_file());
     assert!(!site.join("Staticfile").exists() && !site.join("drafts").exists());
 }

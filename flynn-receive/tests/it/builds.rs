@@ -341,6 +341,17 @@ async fn a_site_does_not_show_the_source_of_php() {
 }
 
 #[tokio::test]
+async fn a_site_outside_the_app_is_refused() {
+    for root in ["/", ".."] {
+        let mut workshop = Workshop::new();
+        workshop.file("Staticfile", &format!("root: {root}\n"));
+        workshop.refusal().await;
+        let said = "which is outside the app";
+        assert!(workshop.output.contains(said), "{}", workshop.output);
+    }
+}
+
+#[tokio::test]
 async fn a_site_that_wants_a_password_is_refused() {
     let mut workshop = Workshop::new();
     workshop

@@ -195,11 +195,16 @@ impl FsBlobStore {
         let _lock = self.lock().await?;
         let name = info.name.clone();
         let failed = || Error::storage(format!("store blob {name}"));
-        let present = self.header(&name).await;
-        let version = present.as_ref().ok().map(|p| p.version);
+        let present = match self.header(&name).await {
+            Ok(present) => Some(present),
+            Err(Error::NotFound { .. } | Error::Corrupt { .. }) => None,
+            // The stored blob may be sound and newer.
+            Err(error) => return Err(error),
+        };
+        let version = present.as_ref().map(|p| p.version);
         if info.version == Version::default() {
             info.version = Version::next(version);
-        } else if let Ok(present) = present
+        } else if let Some(present) = present
             && present.version >= info.version
         {
             // The same version may be damaged here: then the copy that comes in replaces it.

@@ -213,6 +213,17 @@ async fn a_blob_that_the_disk_cannot_read_keeps_no_other_from_being_copied() {
 }
 
 #[tokio::test]
+async fn a_blob_that_cannot_be_opened_is_not_taken_for_absent() {
+    let (store, dir) = disk().await;
+    // Opening a link to itself fails, as opening any file does when the process has too many open.
+    std::os::unix::fs::symlink("a", dir.path().join("blobs/a")).unwrap();
+    let stored = store
+        .put(&name("a"), body_of("older"), PutOptions::new())
+        .await;
+    assert!(matches!(stored, Err(Error::Storage { .. })), "{stored:?}");
+}
+
+#[tokio::test]
 async fn a_blob_cut_short_is_known_at_once() {
     let (store, dir) = disk().await;
     put(&store, "a", vec![1; 1000]).await;

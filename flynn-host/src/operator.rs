@@ -292,13 +292,18 @@ impl Operator {
     ///
     /// # Errors
     ///
-    /// [`Error::NotInCell`]; [`Error::Cluster`] when the store refuses.
+    /// [`Error::NotInCell`]; [`Error::Cluster`] when the store fails; [`Error::Ended`] when it refuses the change.
     pub async fn stop(&self, job: &str) -> Result<String> {
         let state = self.state().await?;
         let job = find_job(&state, job)?;
         let stop = Transaction::on(&state).stop(job.id.clone());
-        self.cluster.commit(stop).await?;
-        Ok(full_id(job))
+        let id = full_id(job);
+        match self.cluster.commit(stop).await?.refused.pop() {
+            None => Ok(id),
+            Some(refused) => Err(Error::Ended {
+                why: format!("job {id} is not stopped ({}): type this again", refused.why),
+            }),
+        }
     }
 
     /// Removes a lost host for good, with its jobs and its member of the store. If the host is draining, does not answer, or

@@ -88,11 +88,17 @@ pub(super) async fn kill(context: &Context, jobs: &[String]) -> Result<()> {
     Ok(())
 }
 
+/// Reads a time span, such as `10m` or `3d`.
+pub(super) fn span_of(text: &str) -> Option<jiff::SignedDuration> {
+    let span = text.parse::<jiff::Span>().ok()?;
+    span.to_duration(jiff::SpanRelativeTo::days_are_24_hours())
+        .ok()
+}
+
 /// Reads a time, or how long ago it was.
 pub(super) fn time_of(text: &str) -> Result<Time> {
-    let ago = text.parse::<jiff::Span>().ok().and_then(|span| {
-        let ago = span.to_duration(jiff::SpanRelativeTo::days_are_24_hours());
-        let millis = u64::try_from(ago.ok()?.as_millis().abs()).ok()?;
+    let ago = span_of(text).and_then(|ago| {
+        let millis = u64::try_from(ago.as_millis().abs()).ok()?;
         Some(Time::from_millis(
             Time::now().as_millis().saturating_sub(millis),
         ))

@@ -8,6 +8,7 @@ use super::{
     args::people::TokenCommand,
     config::{Cluster, Config},
     context::{Context, about, read_password},
+    job::span_of,
     output::{ago, day, note, red, table},
     people::{USERS, add_command, named_place, roles},
 };
@@ -158,10 +159,7 @@ fn end_of(lasts: &str) -> Result<Option<Time>> {
     if lasts == "never" {
         return Ok(None);
     }
-    let span = lasts.parse::<jiff::Span>().ok().and_then(|span| {
-        let lasts = span.to_duration(jiff::SpanRelativeTo::days_are_24_hours());
-        lasts.ok()?.try_into().ok()
-    });
+    let span = span_of(lasts).and_then(|span| span.try_into().ok());
     let span = span.with_context(|| format!("{lasts:?} is not a time: write 12h, 90d or never"))?;
     Ok(Some(Time::now().after(span)))
 }

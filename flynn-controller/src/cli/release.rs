@@ -57,7 +57,7 @@ pub(super) async fn run(context: &Context, command: Option<ReleaseCommand>) -> R
                     release.created_by,
                     served(&app, release),
                 );
-                if let Some(commit) = release.meta.get("git.commit") {
+                if let Some(commit) = release.meta.get(Release::COMMIT) {
                     text.push_str(&format!("\nCommit:    {commit}"));
                 }
                 for artifact in artifacts.iter().flatten() {
@@ -167,7 +167,7 @@ fn change(before: Option<&Release>, release: &Release) -> Option<String> {
     let before = before.unwrap_or(&nothing);
     let mut changes = Vec::new();
     if release.artifacts != before.artifacts {
-        let commit = release.meta.get("git.commit");
+        let commit = release.meta.get(Release::COMMIT);
         changes.push(commit.map_or_else(
             || "artifacts".to_owned(),
             |commit| format!("commit {}", commit.get(..8).unwrap_or(commit)),

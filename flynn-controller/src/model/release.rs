@@ -53,6 +53,9 @@ impl Release {
     /// The script in what git push built that runs a command as the app's own processes run.
     pub const RUNNER: &str = ".flynn/run";
 
+    /// The key in [`meta`](Self::meta) that names the commit that was built.
+    pub const COMMIT: &str = "git.commit";
+
     /// What people call it: `v12`; its id if it is older than numbers are.
     #[must_use]
     pub fn name(&self) -> String {

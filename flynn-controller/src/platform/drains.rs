@@ -21,8 +21,6 @@ use crate::{
 /// How long a host may take to tell how its drains are doing.
 const STATUS_DEADLINE: Duration = Duration::from_secs(2);
 
-/// The longest URL, text and prefix.
-const MAX_TEXT_BYTES: usize = MAX_URL_BYTES;
 const MAX_TYPES: usize = 32;
 
 impl Platform {
@@ -94,8 +92,8 @@ impl Platform {
             ("text", &new.text),
             ("prefix", &new.prefix),
         ] {
-            if text.len() > MAX_TEXT_BYTES || text.contains('\n') {
-                let why = format!("must be one line of at most {MAX_TEXT_BYTES} bytes");
+            if text.len() > MAX_URL_BYTES || text.contains('\n') {
+                let why = format!("must be one line of at most {MAX_URL_BYTES} bytes");
                 return Err(Error::invalid(field, why));
             }
         }

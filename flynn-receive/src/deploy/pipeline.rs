@@ -180,7 +180,7 @@ impl Pipeline {
     /// The commit of the app that is deployed, if it came with git.
     pub(crate) async fn deployed(&self, app: &App) -> Result<Option<String>> {
         let current = self.current_release(app).await?;
-        Ok(current.and_then(|release| release.meta.get(COMMIT).cloned()))
+        Ok(current.and_then(|release| release.meta.get(Release::COMMIT).cloned()))
     }
 
     /// Builds the code in `source`, which is of `commit` if it came with git, and makes it what the app runs.
@@ -276,7 +276,7 @@ impl Pipeline {
                 }
             };
             if let Some(commit) = commit {
-                let meta = [("git", "true"), (COMMIT, commit)];
+                let meta = [("git", "true"), (Release::COMMIT, commit)];
                 let meta = meta.map(|(name, value)| (name.to_owned(), value.to_owned()));
                 release.meta.extend(meta);
             }
@@ -430,7 +430,7 @@ impl Pipeline {
             // Both may have changed while the build ran.
             let app = self.app_by_id(app).await?;
             let current = self.current_release(&app).await?;
-            let deployed = current.as_ref().and_then(|it| it.meta.get(COMMIT));
+            let deployed = current.as_ref().and_then(|it| it.meta.get(Release::COMMIT));
             let deployed = deployed.map_or("", String::as_str);
             if turn.replaces.as_deref().is_some_and(|it| it != deployed) {
                 return Ok(Outcome::Overtaken);
@@ -544,9 +544,6 @@ impl Pipeline {
 
 /// Makes the release of an artifact, by its id, after an app's current one.
 type Next<'a> = dyn Fn(&App, Option<&Release>, &str) -> Result<Release> + Send + Sync + 'a;
-
-/// The key in a release's meta that names its commit.
-const COMMIT: &str = "git.commit";
 
 /// The usual name of a Dockerfile.
 const DOCKERFILE: &str = "Dockerfile";

@@ -390,7 +390,7 @@ async fn join(
             .await;
         admitted.with_context(|| {
             format!(
-                "{} belongs to a host that has joined before: if that host was removed, delete the directory and type this again",
+                "{} belongs to a host that has joined before: if that host was removed, move the directory's content aside and type this again. Keep it: its volumes may be the only copy",
                 data_dir.display()
             )
         })?;
@@ -466,7 +466,7 @@ fn silent(voters: &[String]) -> Option<String> {
     (!silent.is_empty()).then(|| {
         format!(
             "These have or had the store, and cannot be reached: {}. Start those that you have not removed; if most of the store's hosts are lost for good, \
-             type `flynn-host recover` on one that is left. If this host was removed, save its volumes, then empty its data directory, reboot, and let it join anew",
+             type `flynn-host recover` on one that is left. If this host was removed, move the content of its data directory aside and keep it, reboot, and let it join anew",
             silent.join(", ")
         )
     })

@@ -402,7 +402,7 @@ pub(crate) async fn check_admitted(store: &dyn Backend, own: &Identity) -> Resul
     let admitted = list_all(store, &hosts()).await.unwrap_or_default();
     anyhow::ensure!(
         admitted.is_empty() || admitted.iter().any(is_own),
-        "host {host} was removed from its cell: save its volumes, delete its data directory, reboot, and let it join anew"
+        "host {host} was removed from its cell: move the content of its data directory aside and keep it, reboot, and let it join anew"
     );
     Ok(())
 }

@@ -280,7 +280,7 @@ pub(crate) fn ensure_free(data_dir: &Path) -> Result<()> {
     let path = settings_path(data_dir);
     ensure!(
         !path.exists(),
-        "{} exists already: this directory belongs to a host; choose another, or remove it to start afresh",
+        "{} exists already: this directory belongs to a host; choose another, or move its content aside and keep it: its volumes may be the only copy",
         path.display()
     );
     ensure!(
@@ -290,7 +290,7 @@ pub(crate) fn ensure_free(data_dir: &Path) -> Result<()> {
     );
     ensure!(
         !data_dir.join("store").exists(),
-        "{} has the store of an earlier host: put its {SETTINGS} back; or save its volumes, and remove the directory to start afresh",
+        "{} has the store of an earlier host: put its {SETTINGS} back; or move the directory's content aside and keep it: its volumes may be the only copy",
         data_dir.display()
     );
     Ok(())

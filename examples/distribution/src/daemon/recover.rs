@@ -55,7 +55,7 @@ pub async fn recover(data_dir: &Path, is_agreed: bool) -> Result<()> {
     let votes = living.len() + usize::from(others.len() < voters.len());
     ensure!(
         2 * votes <= voters.len(),
-        "start this host's daemon instead, and nothing is lost: {} have a majority of the votes. If they have removed this host, save its volumes, then empty its data directory, reboot, and let it join anew",
+        "start this host's daemon instead, and nothing is lost: {} have a majority of the votes. If they have removed this host, move the content of its data directory aside and keep it, reboot, and let it join anew",
         [living, vec!["this host"]].concat().join(" and ")
     );
     note(&format!(

@@ -328,7 +328,7 @@ pub fn read_certificate(data_dir: &Path) -> Result<Certificate> {
     let pem = pem.with_context(|| {
         let file = data_dir.join(CERTIFICATE);
         format!(
-            "{} is missing: have this host join the cell anew",
+            "{} is missing: put it back, or see \"A certificate or key is gone\" in docs/recovery.md. Delete nothing: this host can join anew only if another server answers `flynn-host list`",
             file.display()
         )
     })?;

@@ -99,7 +99,7 @@ impl Driver {
         let why = match &error {
             LogError::Damaged { .. } => format!(
                 "member {member}: {error}. It must not vote with what is left: move this directory aside and keep it. \
-                 Only other voters have the data: if there are any, start the member again, then it joins as new; \
+                 Only other voters have the data: if there are any, start the member again (never with --found), then it joins as new; \
                  otherwise restore a backup"
             ),
             LogError::Full { .. } => format!(

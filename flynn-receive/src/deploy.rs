@@ -14,6 +14,7 @@ use flynn_controller::{
         ProcessType, Release,
     },
 };
+use flynn_sched::shell_word;
 use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -251,9 +252,10 @@ impl Deployer {
         for volume in volumes {
             let (name, path) = (&volume.job_type, &volume.path);
             if volume.decommissioned_at.is_none() && !release.processes.contains_key(name) {
+                let word = shell_word(path);
                 let line = format!(
                     " !     No job sees the volume {path} of {name}: this release has no such process type. \
-                     Its files stay; `flynn volume add TYPE {path}` gives another type an empty volume"
+                     Its files stay; `flynn volume add TYPE {word}` gives another type an empty volume"
                 );
                 console.line(line).await;
             }

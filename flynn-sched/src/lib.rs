@@ -20,6 +20,7 @@ pub mod quota;
 pub mod remote;
 mod resources;
 pub mod scheduler;
+mod shell;
 #[cfg(feature = "sim")]
 pub mod sim;
 pub mod snapshot;
@@ -42,6 +43,7 @@ pub use placement::Placer;
 pub use remote::DiscoveryCluster;
 pub use resources::{Bytes, Resources};
 pub use scheduler::{Proposal, Scheduler};
+pub use shell::shell_word;
 #[cfg(feature = "sim")]
 #[doc(inline)]
 pub use sim::SimCluster;

@@ -8,6 +8,7 @@ use std::{
 };
 
 use flynn_router::Certificate;
+use flynn_sched::shell_word;
 
 use crate::{
     model::{
@@ -248,10 +249,11 @@ pub(crate) fn certificate(app: &str, route: &Route, now: Time) -> Option<Alert> 
         end.strftime("%Y-%m-%d")
     );
     let alert = |remedy| alert(format!("the {title}"), format!("The {title}. {remedy}"));
+    let word = shell_word(domain);
     match &rule.tls_problem {
         Some(why) => Some(alert(format!("It could not be renewed: {why}."))),
         None => alert("This obtains one that is renewed by itself:".to_owned())
-            .with(format!("flynn -a {app} route update {domain} --auto-tls")),
+            .with(format!("flynn -a {app} route update {word} --auto-tls")),
     }
 }
 

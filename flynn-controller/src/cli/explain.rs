@@ -1,6 +1,7 @@
 //! explain: why an app is not as wanted.
 
 use anyhow::Result;
+use flynn_sched::shell_word;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Serialize;
 
@@ -187,6 +188,7 @@ pub(super) fn in_maintenance(app: &App, route: &Route) -> Option<Problem> {
     route.rule.as_http()?.policy.maintenance.as_ref()?;
     let (app, name) = (&app.name, name_of(route));
     let cause = format!("{name} is in maintenance, so its visitors reach no job. This ends that:");
+    let name = shell_word(&name);
     let end = format!("flynn -a {app} route update {name} --no-maintenance");
     Some(Problem::new(cause).try_command(end))
 }
@@ -350,6 +352,7 @@ fn unseen_volume(app: &App, release: &Release, volume: &Volume) -> Option<Proble
             "No job sees the volume {path} of {name}, because {} has no such process type. Deploy one of that name, or have an operator remove the volume:",
             release.name()
         );
+        let path = shell_word(path);
         let remove = format!("flynn -a {} volume remove {name} {path}", app.name);
         Problem::new(cause).try_command(remove)
     })
@@ -491,7 +494,8 @@ impl Facts<'_> {
                 "{too_few} If {} does not come back, put your last backup aside. Then an operator gives the app an EMPTY volume on another host with:",
                 volume.host_id
             );
-            let command = format!("flynn -a {app} volume move {name} {}", volume.path);
+            let path = shell_word(&volume.path);
+            let command = format!("flynn -a {app} volume move {name} {path}");
             return Problem::new(cause).try_command(command);
         }
         let drains = |it: &&Volume| why.ends_with(&format!(" {}, which drains", it.host_id));
@@ -583,6 +587,18 @@ impl Facts<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_path_of_a_volume_is_no_shell_code_in_a_command() {
+        let volume = Volume {
+            job_type: "web".to_owned(),
+            path: "/$(id)".to_owned(),
+            ..Volume::default()
+        };
+        let problem = unseen_volume(&App::default(), &Release::default(), &volume);
+        let command = problem.unwrap().command.unwrap();
+        assert!(command.ends_with(" remove web '/$(id)'"), "{command}");
+    }
 
     #[test]
     fn a_reason_that_two_releases_share_is_told_once() {

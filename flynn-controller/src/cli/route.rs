@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt::Display, path::PathBuf, time::Duration};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use flynn_discovery::http::ClientError;
 use flynn_router::{BasicAuth, RouteId, Rule, Split};
-use flynn_sched::Bytes;
+use flynn_sched::{Bytes, shell_word};
 use serde::Deserialize as _;
 
 use super::{
@@ -154,9 +154,9 @@ async fn with_owner(client: &Client, app: &App, error: ClientError) -> anyhow::E
     };
     let (route, owner) = (name_of(&present), app_of(&present));
     if owner == app.id {
-        let app = &app.name;
+        let (app, word) = (&app.name, shell_word(&route));
         return anyhow!(
-            "{error}: {app} has {route} already; `flynn -a {app} route update {route}` changes it"
+            "{error}: {app} has {route} already; `flynn -a {app} route update {word}` changes it"
         );
     }
     let owner = client.app(owner).await;

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, num::NonZeroU64};
 
 use flynn_router::{HttpPolicy, HttpRule, PathPrefix, Route};
+use flynn_sched::shell_word;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -197,8 +198,9 @@ pub fn open_paths(routes: &[Route], changed: &Route) -> Vec<String> {
             if !lacking.is_empty() && [outer_id, *inner_id].contains(&changed.id) {
                 let (domain, path) = (&outer.domain, inner.path.to_string());
                 let path = format!("{domain}{}", path.trim_end_matches('/'));
+                let word = shell_word(&path);
                 warnings.push(format!(
-                    "{path} does not take {lacking} from {domain}: set that with `flynn route update {path}`, if you want it."
+                    "{path} does not take {lacking} from {domain}: set that with `flynn route update {word}`, if you want it."
                 ));
             }
         }

@@ -1,5 +1,7 @@
 //! Secret variables: sealing, revealing, and keeping each with its app. See [`crate::secret`].
 
+use flynn_sched::shell_word;
+
 use super::Platform;
 use crate::{
     Error, Result,
@@ -124,8 +126,9 @@ impl Platform {
                 };
                 if owner != app.id && !self.may_use_secret(app, owner, value).await? {
                     return Err(Error::refused(format!(
-                        "{name} is a secret of another app; give app {0} its own with `flynn -a {0} env set --secret {name}`",
-                        app.name
+                        "{name} is a secret of another app; give app {0} its own with `flynn -a {0} env set --secret {1}`",
+                        app.name,
+                        shell_word(name)
                     )));
                 }
                 keyring.unseal(value).await?;

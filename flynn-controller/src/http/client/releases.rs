@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use flynn_discovery::http::ClientError;
+use flynn_sched::shell_word;
 
 use super::{Answer, Client};
 use crate::{
@@ -148,15 +149,17 @@ impl Rollback {
             let now = current.env.get(variable);
             if now.is_some_and(|now| now != value && secret::owner(now) == Some(&app.id)) {
                 warnings.push(format!(
-                    "The secret {variable} gets its earlier value again: if that was replaced for a reason, type `flynn -a {} env set --secret {variable}` afterwards.",
-                    app.name
+                    "The secret {variable} gets its earlier value again: if that was replaced for a reason, type `flynn -a {} env set --secret {}` afterwards.",
+                    app.name,
+                    shell_word(variable)
                 ));
             }
         }
         for variable in secrets(app, current).difference(&secrets(app, &release)) {
             warnings.push(format!(
-                "{variable} will no longer be a secret, so developers can read its next value: to prevent that, set it with `flynn -a {} env set --secret {variable}`.",
-                app.name
+                "{variable} will no longer be a secret, so developers can read its next value: to prevent that, set it with `flynn -a {} env set --secret {}`.",
+                app.name,
+                shell_word(variable)
             ));
         }
         for database in databases {

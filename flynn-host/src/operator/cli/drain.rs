@@ -6,6 +6,7 @@ use anyhow::{Result, bail};
 use flynn_discovery::cli::output::note;
 use flynn_sched::{
     ClusterState, Group, GroupKind, HostId, Scheduler, clock::Clock as _, remote::SystemClock,
+    shell_word,
 };
 use futures::StreamExt as _;
 
@@ -125,8 +126,9 @@ fn warnings(state: &ClusterState, host: &HostId, outcome: &Outcome) -> Vec<Strin
         Some(match here.next() {
             Some((Some(app), volume)) => {
                 let path = volume.label();
+                let word = shell_word(path);
                 format!(
-                    "Warning: {group} keeps {jobs} on this host, where its volume {path} is, and is down while the host is. `flynn -a {app} volume move {path}` starts it elsewhere, without what the volume holds."
+                    "Warning: {group} keeps {jobs} on this host, where its volume {path} is, and is down while the host is. `flynn -a {app} volume move {word}` starts it elsewhere, without what the volume holds."
                 )
             }
             _ => format!("Warning: {group} keeps {jobs} on this host: no other can take over."),

@@ -249,6 +249,21 @@ fn printed_in(slug: &Path, line: &str, env: &[(&str, &str)]) -> String {
     String::from_utf8(run.output().unwrap().stdout).unwrap()
 }
 
+#[test]
+fn ruby_runs_in_the_version_that_the_build_chose() {
+    let app = Workshop::new();
+    app.file(".ruby-version", "99.1\n")
+        .file("host/ruby99.1", "#!/bin/sh\necho ruby 99.1.0\n");
+    let script = concat!(
+        "chmod +x host/*; export HOME=\"$PWD\" PATH=\"$PWD/host:$PATH\"\n",
+        "sh '",
+        env!("CARGO_MANIFEST_DIR"),
+        "/buildpacks/ruby/bin/compile' . cache env\n",
+        ". .profile.d/ruby.sh; ruby -v | grep 99.1.0; bundle -v | grep 99.1.0"
+    );
+    develop(&app, script);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn java_finds_its_database_by_jdbc() {
     if !is_there("mvn") || !Path::new(MAVEN_PLUGINS).exists() {

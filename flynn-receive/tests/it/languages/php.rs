@@ -188,8 +188,10 @@ async fn php_hides_the_files_of_composer_when_it_serves_the_whole_repository() {
     let mut web = Process::start(slug.path(), &built.processes["web"], &[]);
     assert!(web.get("/js/vendor/a.js").await.ends_with("shown"));
     for name in hidden.into_iter().chain(["flynn.toml", "Procfile"]) {
-        let answer = web.get(&format!("/{name}")).await;
-        assert!(answer.starts_with("HTTP/1.1 403"), "{name}: {answer}");
+        for end in ["", "/", "/x"] {
+            let answer = web.get(&format!("/{name}{end}")).await;
+            assert!(answer.starts_with("HTTP/1.1 403"), "{name}{end}: {answer}");
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 
 mod backend;
 
-use std::{fmt, sync::Arc};
+use std::{fmt, future::pending, sync::Arc};
 
 use async_trait::async_trait;
 use sha2::{Digest, Sha256};
@@ -195,6 +195,11 @@ pub trait Authenticator: fmt::Debug + Send + Sync + 'static {
     ///
     /// When it cannot be decided now.
     async fn caller(&self, key: &str) -> Result<Option<Caller>>;
+
+    /// Returns when `key` is not valid any more; by default, never. The streams and terminals that were opened with it end then.
+    async fn until_revoked(&self, _key: &str) {
+        pending::<()>().await;
+    }
 }
 
 /// The holders of a fixed set of named keys.

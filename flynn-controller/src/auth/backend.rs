@@ -103,6 +103,11 @@ impl Authenticator for BackendKeys {
             None => Ok(None),
         }
     }
+
+    async fn until_revoked(&self, key: &str) {
+        let mut changes = self.0.clone();
+        while matches!(self.caller(key).await, Ok(Some(_))) && changes.changed().await.is_ok() {}
+    }
 }
 
 async fn follow(backend: &dyn Backend, sender: &watch::Sender<Option<StaticKeys>>) -> Result<()> {

@@ -39,6 +39,8 @@ mod postgres;
 #[cfg(feature = "cli")]
 mod quotas;
 mod releases;
+#[cfg(feature = "cli")]
+mod removed;
 mod replay;
 #[cfg(feature = "cli")]
 mod resources;

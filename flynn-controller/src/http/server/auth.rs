@@ -1,8 +1,10 @@
 //! Who sends a request: tokens and keys, logins, the audit log's part of a request, and streams that end with the caller's rights.
 
 use std::{
+    future::pending,
     hash::{BuildHasher as _, Hash, RandomState},
     net::{IpAddr, SocketAddr},
+    sync::Arc,
     time::Duration,
 };
 
@@ -21,7 +23,7 @@ use tokio::time::Instant;
 use super::{For, Object, Server};
 use crate::{
     Result,
-    auth::Caller,
+    auth::{Authenticator, Caller},
     http::{DASHBOARD_HEADER, PUSHER_HEADER, Secret, open_requests::too_many},
     model::Login,
 };
@@ -89,6 +91,9 @@ pub(super) async fn authenticate(
     }
     request.extensions_mut().insert(For(platform.clone()));
     request.extensions_mut().insert(open.clone());
+    let key = presented_key(request.headers()).filter(|_| caller.token().is_none());
+    let key = ApiKey(key.map(|key| (key, Arc::clone(&server.authenticator))));
+    request.extensions_mut().insert(key.clone());
     let response = next.run(request).await;
     let status = response.status();
     let is_refused = status == StatusCode::FORBIDDEN
@@ -99,14 +104,30 @@ pub(super) async fn authenticate(
     {
         tracing::warn!(%error, "a request that changed nothing is missing in the audit log");
     }
-    if caller.token().is_none() || response.body().size_hint().exact().is_some() {
+    if response.body().size_hint().exact().is_some() {
         return response;
     }
     let lost = async move {
-        platform.rights_lost().await;
+        tokio::select! {
+            () = platform.rights_lost() => {}
+            () = key.until_revoked() => {}
+        }
         drop(open);
     };
     response.map(|body| Body::from_stream(body.into_data_stream().take_until(lost)))
+}
+
+/// The API key of a request, with the authenticator that knows it. A request with a token has none.
+#[derive(Clone, Default)]
+pub(super) struct ApiKey(Option<(Secret, Arc<dyn Authenticator>)>);
+
+impl ApiKey {
+    pub(super) async fn until_revoked(&self) {
+        match &self.0 {
+            Some((key, authenticator)) => authenticator.until_revoked(key.expose()).await,
+            None => pending().await,
+        }
+    }
 }
 
 /// Does the request only take rights away, or look up what `flynn` needs for that?

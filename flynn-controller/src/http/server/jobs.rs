@@ -12,7 +12,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, de::DeserializeOwned};
 use tokio::io::{AsyncWriteExt as _, copy, split};
 
-use super::{For, Object, Server};
+use super::{For, Object, Server, auth::ApiKey};
 use crate::{
     Platform, Result,
     http::{ATTACH_PROTOCOL, OpenRequest},
@@ -73,6 +73,7 @@ struct Attach<T> {
     response: Response,
     /// Counts the connection among the caller's open requests.
     open: Option<OpenRequest>,
+    key: ApiKey,
 }
 
 impl<T: DeserializeOwned> Attach<T> {
@@ -81,6 +82,7 @@ impl<T: DeserializeOwned> Attach<T> {
             .extensions_mut()
             .remove::<Option<OpenRequest>>()
             .flatten();
+        let key: ApiKey = request.extensions_mut().remove().unwrap_or_default();
         let (response, body, client) = accept_upgrade(request, ATTACH_PROTOCOL)?;
         let body = read_body(body, MAX_JSON_BYTES).await?;
         let wanted = serde_json::from_slice(&body).map_err(|error| {
@@ -91,6 +93,7 @@ impl<T: DeserializeOwned> Attach<T> {
             client,
             response,
             open,
+            key,
         })
     }
 
@@ -110,6 +113,7 @@ impl<T: DeserializeOwned> Attach<T> {
                     tokio::select! {
                         () = join(self.client, attached) => {}
                         () = platform.rights_lost() => {}
+                        () = self.key.until_revoked() => {}
                     }
                     drop(self.open);
                 });

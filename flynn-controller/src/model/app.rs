@@ -79,6 +79,9 @@ impl App {
     /// The meta key with the account that set the webhook, whose role it deploys with. Only the controller writes it.
     pub const WEBHOOK_OWNER: &str = "webhook.owner";
 
+    /// The meta key with the time when that account set the webhook. Only the controller writes it; older webhooks lack it.
+    pub(crate) const WEBHOOK_SET_AT: &str = "webhook.set_at";
+
     /// An app to create, with this name.
     #[must_use]
     pub fn named(name: impl Into<String>) -> Self {

@@ -189,13 +189,20 @@ impl Platform {
         before: &BTreeMap<String, String>,
         after: &mut BTreeMap<String, String>,
     ) {
-        let owner = match after.get(App::WEBHOOK) {
-            None => None,
-            same if same == before.get(App::WEBHOOK) => before.get(App::WEBHOOK_OWNER).cloned(),
-            Some(_) => self.caller.token().map(|(account, _)| account.to_owned()),
+        let keys = [App::WEBHOOK_OWNER, App::WEBHOOK_SET_AT];
+        let values = match (after.get(App::WEBHOOK), self.caller.token()) {
+            (same @ Some(_), _) if same == before.get(App::WEBHOOK) => {
+                keys.map(|key| before.get(key).cloned())
+            }
+            (Some(_), Some((account, _))) => {
+                [Some(account.to_owned()), Some(Time::now().to_string())]
+            }
+            _ => [None, None],
         };
-        after.remove(App::WEBHOOK_OWNER);
-        after.extend(owner.map(|owner| (App::WEBHOOK_OWNER.to_owned(), owner)));
+        for (key, value) in keys.into_iter().zip(values) {
+            after.remove(key);
+            after.extend(value.map(|value| (key.to_owned(), value)));
+        }
     }
 
     /// Lets only operators of the cluster change how much of it an app may use.

@@ -12,7 +12,7 @@ use super::Platform;
 use crate::{
     Error, Result,
     auth::{Caller, StaticKeys},
-    model::{Grant, Issued, Key, Login, Place, Rights, Role, Time, Token, check_text},
+    model::{App, Grant, Issued, Key, Login, Place, Rights, Role, Time, Token, check_text},
     store::{AccountRecord, TokenRecord},
 };
 
@@ -84,10 +84,13 @@ impl Platform {
     pub(crate) async fn pusher(&self, named: &str) -> Result<Option<Caller>> {
         if let Some(app) = named.strip_prefix("webhook:") {
             let meta = self.store.app(app).await?.unwrap_or_default().meta;
-            let Some(owner) = meta.get(crate::model::App::WEBHOOK_OWNER) else {
+            let Some(owner) = meta.get(App::WEBHOOK_OWNER) else {
                 return Ok(Some(Caller::webhook(app, None)));
             };
+            let set_at = meta.get(App::WEBHOOK_SET_AT).and_then(|it| Time::parse(it));
             let owner = self.store.account(owner).await?;
+            // A later account of the same name is somebody else's.
+            let owner = owner.filter(|it| set_at.is_none() || it.account.created_at <= set_at);
             return Ok(owner.map(|owner| Caller::webhook(app, Some(&owner.account))));
         }
         let Some(key) = self.store.key(named.trim_start_matches("key:")).await? else {

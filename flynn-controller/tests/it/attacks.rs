@@ -426,6 +426,17 @@ async fn a_webhook_and_ssh_keys_end_with_their_owner() {
     assert_eq!(admin.key(&key.id).await.unwrap(), None);
     admin.delete_account("the-developer").await.unwrap();
     assert!(webhook.rights().await.is_err());
+
+    // A later account of that name does not bring it back, also not with a forged time.
+    let team = Place::team("crimson");
+    let heir = scene.client(&person(&admin, "the-developer", Role::Developer, team).await);
+    let mut meta = app.meta;
+    meta.insert("webhook.set_at".to_owned(), Time::now().to_string());
+    heir.set_meta("crimson-shop", &meta).await.unwrap();
+    assert!(webhook.rights().await.is_err());
+    meta.insert(App::WEBHOOK.to_owned(), "another".to_owned());
+    heir.set_meta("crimson-shop", &meta).await.unwrap();
+    assert_eq!(webhook.rights().await.unwrap().name, "the-developer");
 }
 
 #[tokio::test]

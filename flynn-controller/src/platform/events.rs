@@ -1,6 +1,10 @@
 //! Events and the audit log, as far as the caller may see them.
 
-use std::{collections::BTreeSet, future::pending, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    future::pending,
+    time::Duration,
+};
 
 use futures::{StreamExt as _, TryStreamExt as _, future::ready, stream::BoxStream};
 use tokio::time::sleep;
@@ -34,11 +38,11 @@ impl Platform {
         let Some(mut seen) = seen else {
             return Ok(self.store.watch_events_that(filter, after));
         };
-        let platform = self.clone();
+        let (platform, teams) = (self.clone(), self.teams_made().await?);
         let all = self.store.watch_events_that(EventQuery::default(), after);
         let shown = all.try_filter(move |event| {
             // Apps are created, and move between teams.
-            match app_in(event).and_then(|app| platform.role_for(&app)) {
+            match app_in(event, &teams).and_then(|app| platform.role_for(&app)) {
                 Some(_) => drop(seen.insert(event.app.clone())),
                 None if event.kind == EventKind::App => drop(seen.remove(&event.app)),
                 None => {}
@@ -93,7 +97,8 @@ impl Platform {
         }
         let filter = filter.only(&[EventKind::App]);
         let events = self.store.events(&filter).await?;
-        let last = events.iter().find_map(app_in);
+        let teams = self.teams_made().await?;
+        let last = events.iter().find_map(|event| app_in(event, &teams));
         let place = last.as_ref().map_or_else(|| Place::app(app), Place::from);
         match self.has(Role::Viewer, &place) {
             true => Ok(app.to_owned()),
@@ -157,11 +162,23 @@ impl Platform {
             true => named,
             false => self.place_for(Role::Admin, &named).await?,
         };
+        let teams = self.teams_made().await?;
         Ok(move |record: &AuditRecord| {
+            let mut place = record.place.clone();
+            teams.forget_earlier(&mut place.team, record.time);
             asked.contains(&record.place)
-                && rights.role_in(&record.place) == Some(Role::Admin)
+                && rights.role_in(&place) == Some(Role::Admin)
                 && who.as_ref().is_none_or(|who| *who == record.who)
         })
+    }
+
+    async fn teams_made(&self) -> Result<TeamsMade> {
+        let teams = self.store.teams().await?.into_iter();
+        Ok(TeamsMade(
+            teams
+                .filter_map(|it| Some((it.name, it.created_at?)))
+                .collect(),
+        ))
     }
 
     fn watch_kinds(&self, kinds: &[EventKind], after: i64) -> BoxStream<'static, Result<Event>> {
@@ -214,8 +231,23 @@ impl Platform {
     }
 }
 
-/// The app that an event of its creation or change holds.
-fn app_in(event: &Event) -> Option<App> {
+/// When each team was made. Events and audit records know a team only by its name, which a deleted team may have had before.
+struct TeamsMade(BTreeMap<String, Time>);
+
+impl TeamsMade {
+    /// Takes the team out of a record that is older than the team, so that no role in the team counts for the record.
+    fn forget_earlier(&self, team: &mut Option<String>, time: Option<Time>) {
+        let made = team.as_ref().and_then(|name| self.0.get(name));
+        if time.zip(made).is_some_and(|(time, made)| time < *made) {
+            *team = None;
+        }
+    }
+}
+
+/// The app that an event of its creation or change holds. It has no team if a later team has taken that name.
+fn app_in(event: &Event, teams: &TeamsMade) -> Option<App> {
     let data = (event.kind == EventKind::App).then_some(&event.data)?;
-    serde::Deserialize::deserialize(data).ok()
+    let mut app: App = serde::Deserialize::deserialize(data).ok()?;
+    teams.forget_earlier(&mut app.team, event.created_at);
+    Some(app)
 }

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use flynn_controller::{
     auth::BackendKeys,
     http::{Client, EventQuery, Secret, Server},
-    model::NewExec,
+    model::{App, AuditQuery, EventKind, NewExec, Place, Role, Team},
 };
 use futures::StreamExt as _;
 use tokio::{io::AsyncReadExt as _, time::timeout};
 
 use crate::{
-    rights::{People, Scene},
+    rights::{People, Scene, person},
     streams::FakeStreams,
-    world::DEADLINE,
+    world::{DEADLINE, KEY, World},
 };
 
 #[tokio::test]
@@ -42,4 +42,48 @@ async fn streams_and_terminals_end_with_their_api_key() {
     let _ = timeout(DEADLINE, terminal.read_to_end(&mut Vec::new()))
         .await
         .expect("the terminal ends");
+}
+
+#[tokio::test]
+async fn a_new_team_does_not_read_the_past_of_a_deleted_team_of_its_name() {
+    let mut world = World::with_hosts(0).await;
+    let url = world.serve(world.platform.clone()).await;
+    let client = |key: &str| Client::new(vec![url.clone()], Secret::new(key)).unwrap();
+    let team = |name: &str| Team {
+        name: name.to_owned(),
+        ..Team::default()
+    };
+    let app = |name: &str| App {
+        team: Some("acme".to_owned()),
+        ..App::named(name)
+    };
+    let admin = client(KEY);
+    admin.create_team(&team("acme")).await.unwrap();
+    admin.create_team(&team("blue")).await.unwrap();
+    let old = admin.create_app(&app("old")).await.unwrap();
+    admin.move_app("old", "blue").await.unwrap();
+    admin.delete_team("acme").await.unwrap();
+    admin.create_team(&team("acme")).await.unwrap();
+    let new = admin.create_app(&app("new")).await.unwrap();
+    // The record of a creation names only the team.
+    let meta = [("color".to_owned(), "red".to_owned())].into();
+    admin.set_meta("new", &meta).await.unwrap();
+    let ann = client(&person(&admin, "ann", Role::Admin, Place::team("acme")).await);
+
+    let query = AuditQuery {
+        team: Some("acme".to_owned()),
+        ..AuditQuery::default()
+    };
+    for (reader, reads_old) in [(&admin, true), (&ann, false)] {
+        let records = reader.audit(&query).await.unwrap();
+        let has = |app: &App| {
+            records
+                .iter()
+                .any(|it| it.place.app.as_ref() == Some(&app.id))
+        };
+        assert_eq!((has(&old), has(&new)), (reads_old, true));
+    }
+    let query = EventQuery::default().only(&[EventKind::App]).with_past();
+    let mut events = ann.events(&query, None).await.unwrap();
+    assert_eq!(events.next().await.unwrap().unwrap().app, new.id);
 }

@@ -6,6 +6,7 @@
 //! | `log/<series>/<file>` | PostgreSQL's log of writes, as the servers finish its files, with gzip |
 //! | `good/<ms>/<series>/<ms>` | what was found in a copy that was restored on trial as of the first time |
 //! | `restores/<hash of the database>` | a restore from a dump that has not ended |
+//! | `ended/<id>` | empty; that restore has ended, even if its record comes back |
 //! | `held/<ms>` | empty; keeps the dump of that time during a restore and for some hours after it |
 //! | `undo/<hash of the database>` | the time that undoes a recent restore |
 //!

@@ -10,6 +10,7 @@ use tokio::{
     sync::oneshot,
     time::{Instant, sleep, timeout},
 };
+use uuid::Uuid;
 
 use super::{DEADLINE, Dump, RECENT_MS, Spare, back_up, in_time, load_limit, make_room, parse};
 use crate::{
@@ -20,6 +21,9 @@ use crate::{
 /// A restore that has not ended. The program that runs it rewrites the record every [`HEARTBEAT`].
 #[derive(Debug, Serialize, Deserialize)]
 struct Record {
+    /// Names the note of its [`end`]. A restore that replaces an interrupted one keeps the id, and so ends both.
+    #[serde(default = "new_id")]
+    id: String,
     database: String,
     /// The name of the backup.
     from: String,
@@ -34,6 +38,10 @@ impl Record {
         let from = Good::parse(&self.from).map(|good| good.at_ms);
         let undo = parse(&self.undo.time).ok();
         from.into_iter().chain(undo).collect()
+    }
+
+    fn end_note(&self) -> String {
+        format!("{ENDED}{}", self.id)
     }
 }
 
@@ -69,7 +77,7 @@ pub(super) async fn restore_at(
     make_room(server.dir(), server.bytes(primary).await.unwrap_or(0)).await?;
     let name = name_of(database);
     let seen = version(archive, &name).await?.filter(|it| !is_stale(*it));
-    let interrupted = match seen {
+    let mut interrupted = match seen {
         None => None,
         Some(seen) if is_abandoned(archive, &name, seen).await? => read(archive, &name).await?,
         Some(_) => {
@@ -78,15 +86,23 @@ pub(super) async fn restore_at(
             ));
         }
     };
-    let (undo, attempts) = if let Some(record) = interrupted {
-        (record.undo, 1)
+    if let Some(record) = &interrupted
+        && has_ended(server, archive, primary, record).await?
+    {
+        archive.delete(&name, |it| Some(it.version) == seen).await?;
+        interrupted = None;
+    }
+    let (id, undo, attempts) = if let Some(record) = interrupted {
+        (record.id, record.undo, 1)
     } else {
         let last = archive.last_with(&all, database).await?.unwrap_or(good);
         // A record cannot keep the source yet: the dump would count the database as incomplete.
         let saved = Box::pin(save(server, archive, primary, database, last));
-        (holding(archive, &[good.at_ms, last.at_ms], saved).await, 0)
+        let undo = holding(archive, &[good.at_ms, last.at_ms], saved).await;
+        (new_id(), undo, 0)
     };
     let mut record = Record {
+        id,
         database: database.to_owned(),
         from: good.to_string(),
         undo,
@@ -103,7 +119,7 @@ pub(super) async fn restore_at(
 /// Finishes the restores whose program has died.
 pub(super) async fn finish(server: &impl Dump, archive: &Archive, primary: &str) -> Result<()> {
     for name in names(archive).await? {
-        match version(archive, &name).await? {
+        let seen = match version(archive, &name).await? {
             Some(seen) if is_stale(seen) => {
                 let database = read(archive, &name).await?.map(|record| record.database);
                 tracing::error!(
@@ -113,9 +129,9 @@ pub(super) async fn finish(server: &impl Dump, archive: &Archive, primary: &str)
                 archive.delete(&name, |it| it.version == seen).await?;
                 continue;
             }
-            Some(seen) if is_abandoned(archive, &name, seen).await? => {}
+            Some(seen) if is_abandoned(archive, &name, seen).await? => seen,
             _ => continue,
-        }
+        };
         let Some(mut record) = read(archive, &name).await? else {
             tracing::error!(
                 name,
@@ -124,6 +140,10 @@ pub(super) async fn finish(server: &impl Dump, archive: &Archive, primary: &str)
             archive.delete(&name, |_| true).await?;
             continue;
         };
+        if has_ended(server, archive, primary, &record).await? {
+            archive.delete(&name, |it| it.version == seen).await?;
+            continue;
+        }
         let (database, undo) = (record.database.clone(), record.undo.time.clone());
         if record.attempts >= MAX_ATTEMPTS {
             tracing::error!(
@@ -131,7 +151,7 @@ pub(super) async fn finish(server: &impl Dump, archive: &Archive, primary: &str)
                 undo,
                 "a restore failed too often, and the database is incomplete: restore it again"
             );
-            archive.delete(&name, |_| true).await?;
+            end(archive, &record).await?;
             continue;
         }
         tracing::warn!(database, undo, "finishing a restore that was interrupted");
@@ -149,6 +169,7 @@ pub(super) async fn request(archive: &Archive, database: &str, good: &Good) -> R
         return Ok(());
     }
     let record = Record {
+        id: new_id(),
         database: database.to_owned(),
         from: good.to_string(),
         undo: Undo {
@@ -268,7 +289,13 @@ async fn attempt(
     let mut is_changed = record.attempts > 0;
     record.attempts += 1;
     let record = &*record;
-    write(archive, record).await?;
+    if let Err(error) = write(archive, record).await {
+        // A failed write may have left the record on one replica. No member must run a restore that was refused.
+        if !is_changed {
+            let _ = end(archive, record).await;
+        }
+        return Err(error);
+    }
     let mut undo = record.undo.time.clone();
     let (running, mut ended) = oneshot::channel::<()>();
     let work = async {
@@ -283,6 +310,13 @@ async fn attempt(
             let first =
                 archive.first_undo(&record.database, &record.from, &record.undo.time, begun_ms);
             sent = in_time(DEADLINE, first).await.map(|first| undo = first);
+        }
+        // The program of the earlier attempt may have been alive, and have finished while the dump was loaded.
+        if sent.is_ok() && is_changed && has_ended(server, archive, primary, record).await? {
+            is_changed = false;
+            sent = Err(Error::backup(
+                "another program has ended this restore meanwhile: check the database before you restore it again",
+            ));
         }
         if sent.is_ok() {
             is_changed = true;
@@ -305,8 +339,8 @@ async fn attempt(
     };
     // Delete the record at once: the app writes again, and a repeated restore would discard those writes.
     let deleted = match (&sent, is_changed) {
-        (Ok(()), _) => delete_finished(archive, &record.database).await,
-        (Err(_), false) => archive.delete(&name_of(&record.database), |_| true).await,
+        (Ok(()), _) => end_finished(archive, record).await,
+        (Err(_), false) => end(archive, record).await,
         (Err(_), true) => Ok(()),
     };
     // The time for a repeat counts from the end of the restore, which may have taken hours.
@@ -332,17 +366,17 @@ async fn attempt(
     Ok(undo)
 }
 
-/// Deletes the record of a finished restore. It tries for as long as a member would repeat that restore, and more often than a
+/// Calls [`end`] for a finished restore. It tries for as long as a member would repeat that restore, and more often than a
 /// member needs to take the record for abandoned.
-async fn delete_finished(archive: &Archive, database: &str) -> Result<()> {
-    let (name, deadline) = (name_of(database), Instant::now() + MEMORY_OF_DELETED);
+async fn end_finished(archive: &Archive, record: &Record) -> Result<()> {
+    let deadline = Instant::now() + MEMORY_OF_DELETED;
     let mut is_logged = false;
     loop {
-        match archive.delete(&name, |_| true).await {
+        match end(archive, record).await {
             Err(error) if Instant::now() < deadline => {
                 if !std::mem::replace(&mut is_logged, true) {
                     tracing::warn!(
-                        database,
+                        database = record.database,
                         error = %one_line(&error),
                         "a restore is complete, but its record cannot be deleted: bring the blob store back before this program restarts, or the restore is repeated"
                     );
@@ -354,12 +388,40 @@ async fn delete_finished(archive: &Archive, database: &str) -> Result<()> {
     }
 }
 
+/// Notes that a restore must not run again, and deletes its record. The deletion alone is not enough: a replica of the blob
+/// store that has missed it still lists the record, and a member that rewrites the record there brings it back for all.
+async fn end(archive: &Archive, record: &Record) -> Result<()> {
+    let noted = archive.put(&record.end_note(), Vec::new()).await;
+    archive.delete(&name_of(&record.database), |_| true).await?;
+    // Do not wait for the note: a full disk refuses it until the spare server is removed.
+    if let Err(error) = noted {
+        tracing::warn!(
+            database = record.database,
+            error = %one_line(&error),
+            "the end of a restore was not noted, so a member that is cut off may repeat it: repair the blob store"
+        );
+    }
+    Ok(())
+}
+
+/// Is there a note of the restore's [`end`]? A replica that lacks the note asks the others.
+async fn has_ended(
+    server: &impl Dump,
+    archive: &Archive,
+    primary: &str,
+    record: &Record,
+) -> Result<bool> {
+    // A host that is cut off finds no note. It must fail here instead, so the primary is asked first.
+    in_time(DEADLINE, server.marks(primary)).await?;
+    archive.has(&record.end_note()).await
+}
+
 /// May the tombstone of such a record have expired? A returning server can then bring back the record of a finished restore.
 fn is_stale(version: Version) -> bool {
     Duration::from_millis((now_ms() + MARGIN_MS).saturating_sub(version.0)) > MEMORY_OF_DELETED
 }
 
-/// Is the record still at the version `seen` after [`SILENCE`]? Then its program has died.
+/// Is the record still at the version `seen` after [`SILENCE`]? Then its program has died, or this host is cut off from it.
 async fn is_abandoned(archive: &Archive, name: &str, seen: Version) -> Result<bool> {
     sleep(SILENCE).await;
     Ok(version(archive, name).await? == Some(seen))
@@ -399,7 +461,13 @@ fn name_of(database: &str) -> String {
     format!("{DIR}{}", hash(database))
 }
 
+fn new_id() -> String {
+    Uuid::new_v4().simple().to_string()
+}
+
 const DIR: &str = "restores/";
+/// Has an empty blob for each restore that has ended. Old ones are deleted as strays, a week after a record [`is_stale`].
+const ENDED: &str = "ended/";
 /// Has an empty blob for each backup that a restore has used. Old ones are deleted as strays.
 const HELD: &str = "held/";
 /// How often a running restore rewrites those blobs.

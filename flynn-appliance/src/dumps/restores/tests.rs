@@ -5,7 +5,10 @@ use std::{
     fs,
     net::SocketAddr,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
@@ -19,9 +22,9 @@ use tokio::{
     time::{advance, sleep},
 };
 
-use super::{finish, name_of};
+use super::{SILENCE, finish, name_of};
 use crate::{
-    Archive, Backups as _, Datastore, Link, Result, Stop,
+    Archive, Backups as _, Datastore, Error, Link, Result, Stop,
     archive::{Good, Trial, now_ms},
     cluster::{Peer, Writes},
     dumps::{Dump, Spare, prune},
@@ -36,6 +39,8 @@ struct Fake {
     send_hours: u64,
     /// A directory that is away for a minute after a database is sent.
     lost_dir: Option<PathBuf>,
+    /// How often a database was sent.
+    sends: Arc<AtomicUsize>,
 }
 
 #[async_trait]
@@ -108,8 +113,11 @@ impl Dump for Fake {
         Ok(())
     }
 
-    async fn marks(&self, _: &str) -> Result<u64> {
-        Ok(1)
+    async fn marks(&self, addr: &str) -> Result<u64> {
+        match addr {
+            "cut off" => Err(Error::backup("no answer")),
+            _ => Ok(1),
+        }
     }
 
     async fn databases(&self, _: &str) -> Result<BTreeSet<String>> {
@@ -136,6 +144,7 @@ impl Dump for Fake {
     }
 
     async fn send(&self, _: &str, _: &str) -> Result<()> {
+        self.sends.fetch_add(1, Ordering::Relaxed);
         pass(self.send_hours).await;
         if let Some(dir) = self.lost_dir.clone() {
             let away = dir.with_extension("away");
@@ -175,6 +184,7 @@ async fn fake() -> (Fake, TempDir, MutexGuard<'static, ()>) {
         load_hours: 0,
         send_hours: 0,
         lost_dir: None,
+        sends: Arc::default(),
     };
     (server, dir, alone)
 }
@@ -211,6 +221,54 @@ async fn the_source_and_the_undo_are_kept_between_attempts_and_after_the_last() 
     finish(&server, archive, "primary").await.unwrap();
     assert!(!archive.has(&name).await.unwrap());
     assert_eq!(times(archive).await[..3], [1000, 3000, 4000]);
+}
+
+const INTERRUPTED: &[u8] =
+    br#"{"id": "1", "database": "shop", "from": "good/00000000001000/dump/1000",
+    "attempts": 1, "undo": {"time": "1970-01-01T00:00:03Z", "why_earlier": null}}"#;
+
+#[tokio::test(start_paused = true)]
+async fn a_record_that_comes_back_after_the_end_of_its_restore_restores_nothing() {
+    let (server, _dir, _alone) = fake().await;
+    let (archive, name) = (&server.archive, name_of("shop"));
+    archive.put(&name, INTERRUPTED.to_vec()).await.unwrap();
+    server.restore_at("primary", "shop", FIRST).await.unwrap();
+
+    archive.put(&name, INTERRUPTED.to_vec()).await.unwrap();
+    finish(&server, archive, "primary").await.unwrap();
+    assert_eq!(server.sends.load(Ordering::Relaxed), 1);
+    assert!(!archive.has(&name).await.unwrap());
+
+    // A new restore is not stopped by such a record, and has an undo of its own.
+    archive.put(&name, INTERRUPTED.to_vec()).await.unwrap();
+    let second = "1970-01-01T00:00:04Z";
+    let restored = server.restore_at("primary", "shop", second).await.unwrap();
+    assert!(!restored.undo.starts_with("1970"), "{restored:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_is_cut_off_from_the_primary_leaves_a_record_alone() {
+    let (server, _dir, _alone) = fake().await;
+    let (archive, name) = (&server.archive, name_of("shop"));
+    archive.put(&name, INTERRUPTED.to_vec()).await.unwrap();
+    finish(&server, archive, "cut off").await.unwrap_err();
+    assert_eq!(archive.get(&name).await.unwrap(), INTERRUPTED);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restore_that_ends_while_a_member_loads_its_dump_is_not_repeated() {
+    let (server, _dir, _alone) = fake().await;
+    let (archive, name) = (&server.archive, name_of("shop"));
+    archive.put(&name, INTERRUPTED.to_vec()).await.unwrap();
+    // The load takes a second.
+    let ended = async {
+        sleep(SILENCE + Duration::from_millis(500)).await;
+        archive.put("ended/1", Vec::new()).await.unwrap();
+    };
+    let (finished, ()) = tokio::join!(Box::pin(finish(&server, archive, "primary")), ended);
+    finished.unwrap();
+    assert_eq!(server.sends.load(Ordering::Relaxed), 0);
+    assert!(!archive.has(&name).await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]

@@ -154,7 +154,8 @@ fn main() -> ExitCode {
             program::command("flynn-datastore", upgrade_data(file, trust_apps))
         }
         Command::Restore { file, database, at } => {
-            program::command("flynn-datastore", restore(file, database, at))
+            // With a log: a restore may wait for the blob store, and only its warning says so.
+            program::service("flynn-datastore", restore(file, database, at))
         }
     }
 }
@@ -248,7 +249,7 @@ async fn upgrade_data(file: PathBuf, trusts_apps: bool) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn restore(file: PathBuf, database: Option<String>, at: String) -> Result<ExitCode> {
+async fn restore(file: PathBuf, database: Option<String>, at: String) -> Result<()> {
     let config = Config::read(&file)?;
     let service = config.service()?;
     let database = match (config.kind, database) {
@@ -270,7 +271,7 @@ async fn restore(file: PathBuf, database: Option<String>, at: String) -> Result<
         Some(why) => format!("This cannot be undone ({why}); its last backup before is of {undo}."),
     };
     line(&format!("{database} is as it was at {to}. {undo}"));
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 impl Config {

@@ -61,6 +61,8 @@ impl Platform {
         check_id("id", &request.id)?;
         let release = self.release_of(&app.id, &request.release).await?;
         let admission = self.lock_quota(&app).await?;
+        // The quota counts only one release of a deployment. If that is cancelled before the store refuses, both would stay.
+        self.store.check_not_moving(&app, &release.id).await?;
         let present = self.store.formation(&app.id, &release.id).await?;
         let Formation {
             processes: present,

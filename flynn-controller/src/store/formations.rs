@@ -207,6 +207,12 @@ impl Store {
         Ok(())
     }
 
+    /// Refuses a release that is part of a running deployment.
+    pub(crate) async fn check_not_moving(&self, app: &App, release: &str) -> Result<()> {
+        let mut unused = Txn::default();
+        self.expect_not_deploying(&mut unused, app, release).await
+    }
+
     /// Makes `txn` depend on `release` not being part of a running deployment. For an app without a release, `release` is empty.
     pub(super) async fn expect_not_deploying(
         &self,

@@ -1,5 +1,7 @@
 //! The quotas of teams bind every way to get more, and no way to keep what a team has.
 
+mod loopholes;
+
 use std::{
     sync::{Arc, atomic::Ordering},
     time::Duration,

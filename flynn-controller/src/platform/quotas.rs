@@ -179,9 +179,14 @@ impl Platform {
 
     /// Admits a cron, in place of the app's one with the same name.
     pub(super) async fn admit_cron(&self, app: &App, cron: &Cron) -> Result<Admission> {
-        let replaced = app.crons.iter().filter(|it| it.name == cron.name);
+        let admission = self.lock_quota(app).await?;
+        // While this request waited, the cron may have been deleted, and its room given to another.
+        let present = self.store.app(&app.id).await?;
+        let crons = present.map(|it| it.crons).unwrap_or_default();
+        let replaced = crons.iter().filter(|it| it.name == cron.name);
         let more = cron_usage(app, [cron]).minus(cron_usage(app, replaced));
-        self.admit(app, more).await
+        self.check_quota(&admission, app, more, &[]).await?;
+        Ok(admission)
     }
 
     /// Admits a database of `apps` to each of their teams that does not have it through the apps `present` already.

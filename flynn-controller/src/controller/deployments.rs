@@ -1,6 +1,6 @@
 //! Deployments: whoever leads takes each a step further whenever the cell allows.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use flynn_sched::{ClusterState, GroupId, Phase};
 
@@ -16,6 +16,9 @@ use crate::{
     reconcile::group_id,
     store::{Catalog, DeploymentRecord},
 };
+
+/// How many failed releases of an app may keep jobs. With one, a second failure could stop the only jobs that still serve.
+const MAX_STAND_IN_RELEASES: usize = 2;
 
 impl Leader {
     /// Takes all open deployments as far as they can go now. Returns when one of them must be looked at again at the
@@ -175,6 +178,32 @@ pub(super) fn is_stand_in(
     let mut jobs = state.jobs_of(group);
     jobs.any(|job| job.status.phase == Phase::Up)
         && !is_settled(state, current, &formation.processes, up_since, now_ms)
+        && failed.is_some_and(|failed| is_among_largest(catalog, state, failed, &current.id))
+}
+
+/// Is the release of `failed` among the [`MAX_STAND_IN_RELEASES`] failed ones of its app that have the most jobs up?
+fn is_among_largest(
+    catalog: &Catalog,
+    state: &ClusterState,
+    failed: &Deployment,
+    current: &str,
+) -> bool {
+    let deployments = catalog.deployments.values().map(|it| &it.deployment);
+    let mut up: BTreeMap<&str, usize> = deployments
+        .filter(|it| it.app == failed.app && it.status == DeploymentStatus::Failed)
+        .map(|it| (it.new_release.as_str(), 0))
+        .collect();
+    up.remove(current);
+    for job in state.jobs() {
+        let release = job.group.as_str().split('.').nth(1).unwrap_or_default();
+        if let Some(count) = up.get_mut(release) {
+            *count += usize::from(job.status.phase == Phase::Up && !job.is_stopping);
+        }
+    }
+    let release = failed.new_release.as_str();
+    let own = (up.get(release).copied().unwrap_or_default(), release);
+    let ranks = up.into_iter().map(|(release, count)| (count, release));
+    ranks.filter(|rank| *rank > own).count() < MAX_STAND_IN_RELEASES
 }
 
 fn event(deployment: &Deployment, release: &str) -> DeploymentEvent {

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use flynn_discovery::Backoff;
-use flynn_sched::{ClusterState, Group, JobSpec};
+use flynn_sched::{ClusterState, Group, GroupKind, JobSpec};
 use tokio::{sync::oneshot, time::Instant};
 
 use super::{
@@ -22,7 +22,7 @@ use crate::{
         App, Counts, Cron, Formation, Job, NewJob, Place, ProcessResources, ProcessType, Refusal,
         Release, Role, TeamLimits, TeamQuota, TeamUsage, Time,
     },
-    reconcile::{RUN_OWNER, one_off_spec, process_spec},
+    reconcile::{META_APP, META_RELEASE, META_TYPE, OWNER, RUN_OWNER, one_off_spec, process_spec},
     store::{AdmittedRun, Claim, QuotaRecord, Store},
 };
 
@@ -68,7 +68,7 @@ impl Platform {
         let record = self.store.quota(team).await?;
         let state = self.cluster.snapshot().await?;
         Ok(TeamQuota {
-            used: self.team_usage(&state, team, &record).await?,
+            used: self.team_usage(&state, team, &record, None).await?,
             limits: record.limits,
             refusals: record.refusals,
         })
@@ -89,7 +89,8 @@ impl Platform {
             return Ok(Admission::default());
         }
         let state = self.cluster.snapshot().await?;
-        let mut more = self.app_usage(&state, app).await?;
+        let stand_ins = self.stand_in_usage(&state, app).await?;
+        let mut more = self.app_usage(&state, app).await?.zip(stand_ins, u64::max);
         let resources = self.store.resources().await?;
         let mut others = self.store.apps().await?;
         others.retain(|it| it.team.as_deref() == Some(team));
@@ -124,7 +125,7 @@ impl Platform {
         };
         let record = self.store.quota(team).await?;
         let state = self.cluster.snapshot().await?;
-        let before = self.team_usage(&state, team, &record).await?;
+        let before = self.team_usage(&state, team, &record, Some(app)).await?;
         let mut after = before;
         for formation in self.store.formations(Some(&app.id)).await? {
             if replaced.contains(&&*formation.release) {
@@ -277,11 +278,14 @@ impl Platform {
         Err(Error::Contended { what })
     }
 
+    /// An app counts with its stand-ins where those are larger. The app that is `asking` for more may use their room, so that it can be
+    /// deployed again at once after a failure.
     async fn team_usage(
         &self,
         state: &ClusterState,
         team: &str,
         record: &QuotaRecord,
+        asking: Option<&App>,
     ) -> Result<TeamUsage> {
         let mut apps = self.store.apps().await?;
         apps.retain(|app| app.team.as_deref() == Some(team) && !app.is_system());
@@ -292,7 +296,11 @@ impl Platform {
             0
         };
         for app in &apps {
-            usage = usage.plus(self.app_usage(state, app).await?);
+            let mut used = self.app_usage(state, app).await?;
+            if asking.is_none_or(|it| it.id != app.id) {
+                used = used.zip(self.stand_in_usage(state, app).await?, u64::max);
+            }
+            usage = usage.plus(used);
             let builds = jobs_of(state, &app.id).filter(|job| is_build(job) && job.is_active());
             build_ms = builds.fold(build_ms, |sum, job| {
                 sum.saturating_add(age_ms(&job, Some(now)))
@@ -347,6 +355,35 @@ impl Platform {
         }
         let is_run = |group: &Group| group.owner == RUN_OWNER;
         Ok(usage.plus(batch_demand(state, app, is_run, for_quota)))
+    }
+
+    /// The jobs that failed deployments have left: they are of another release than the current one, and no formation asks for them.
+    async fn stand_in_usage(&self, state: &ClusterState, app: &App) -> Result<TeamUsage> {
+        let groups: Vec<_> = state
+            .groups()
+            .filter(|it| it.owner == OWNER && it.spec.metadata.get(META_APP) == Some(&app.id))
+            .filter(|it| it.spec.metadata.get(META_RELEASE) != app.release.as_ref())
+            .collect();
+        let mut usage = TeamUsage::default();
+        for group in groups {
+            let jobs = match group.kind {
+                GroupKind::Service { count } => u64::from(count),
+                GroupKind::Omni { per_host } => {
+                    u64::from(per_host).saturating_mul(state.hosts().count() as u64)
+                }
+                _ => continue,
+            };
+            let meta = &group.spec.metadata;
+            let (Some(release), Some(name)) = (meta.get(META_RELEASE), meta.get(META_TYPE)) else {
+                continue;
+            };
+            let formation = self.store.formation(&app.id, release).await?;
+            let wanted = formation.and_then(|it| it.processes.get(name).copied());
+            if wanted.unwrap_or_default() == 0 {
+                usage = usage.plus(for_quota(jobs, &group.spec));
+            }
+        }
+        Ok(usage)
     }
 
     pub(super) async fn formation_usage(

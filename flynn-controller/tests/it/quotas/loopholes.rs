@@ -2,7 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use flynn_controller::{Error, model::Cron};
+use flynn_controller::{
+    Error,
+    model::{App, Cron, ProcessType, Release},
+};
 
 use super::{jobs, of_red};
 use crate::{
@@ -50,4 +53,64 @@ async fn a_cron_that_is_deleted_while_its_replacement_waits_leaves_no_room() {
     });
     let refusal = replaced.unwrap_err().to_string();
     assert!(refusal.contains("its quota is 1"), "{refusal}");
+}
+
+/// The app `shop` of the team `red`, whose one job never comes up.
+async fn stuck(world: &World) -> (App, Release) {
+    let platform = &world.platform;
+    let (shop, _) = of_red(platform, "shop").await;
+    let release = platform.create_release(release_of(&shop, "hang")).await;
+    let release = release.unwrap();
+    platform.set_release("shop", &release.id).await.unwrap();
+    platform.scale(scale_to(&release, 1)).await.unwrap();
+    (shop, release)
+}
+
+/// A release whose deployment is cancelled while so many of its jobs are up.
+async fn cancelled(world: &World, app: &App, count: u32) -> Release {
+    let platform = &world.platform;
+    let mut release = release_of(app, "sleep");
+    let name = ProcessType::RELEASE.to_owned();
+    release
+        .processes
+        .insert(name, ProcessType::command(["sleep"]));
+    let release = platform.create_release(release).await.unwrap();
+    platform.scale(scale_to(&release, count)).await.unwrap();
+    world.until_up(&release, "web", count as usize).await;
+    let deployment = platform.deploy(&app.id, &release.id).await.unwrap();
+    platform.cancel_deployment(&deployment.id).await.unwrap();
+    release
+}
+
+#[tokio::test]
+async fn only_the_two_largest_failed_releases_keep_their_jobs() {
+    let world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let (shop, _) = stuck(&world).await;
+    let first = cancelled(&world, &shop, 3).await;
+    let second = cancelled(&world, &shop, 1).await;
+    let third = cancelled(&world, &shop, 2).await;
+    world.until_up(&second, "web", 0).await;
+    world.until_up(&first, "web", 3).await;
+    world.until_up(&third, "web", 2).await;
+}
+
+#[tokio::test]
+async fn jobs_of_a_cancelled_deployment_take_room_from_other_apps_only() {
+    let world = World::with_hosts(1).await;
+    let (platform, _controller) = (&world.platform, world.controller());
+    let (shop, current) = stuck(&world).await;
+    let (_, blog) = of_red(platform, "blog").await;
+    platform.put_quota("red", jobs(3)).await.unwrap();
+    let failed = cancelled(&world, &shop, 2).await;
+    assert_eq!(platform.quota("red").await.unwrap().used.jobs, 2);
+    // An empty formation does not hide them.
+    platform.scale(scale_to(&failed, 0)).await.unwrap();
+    let refused = platform.scale(scale_to(&blog, 2)).await.unwrap_err();
+    assert!(
+        refused.to_string().contains("would have 4 jobs"),
+        "{refused}"
+    );
+    platform.scale(scale_to(&current, 3)).await.unwrap();
+    platform.deploy("shop", &failed.id).await.unwrap();
 }

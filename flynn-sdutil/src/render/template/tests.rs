@@ -160,6 +160,25 @@ fn a_tcp_route_keeps_its_proxy_protocol() {
 }
 
 #[test]
+fn routes_of_two_types_with_one_uuid_get_two_backends_in_haproxy() {
+    let web = http("a.test", "/", "web");
+    let uuid = web.id.uuid;
+    let mut tcp = Route::tcp(5000, name("web")).unwrap();
+    tcp.id.uuid = uuid;
+    let known = Known::from([(Topic::Routes, routes(vec![web, tcp]))]);
+    let text = Template::read("haproxy").unwrap().render(&known).text;
+    let text = text.unwrap();
+    for line in [
+        format!("use_backend web-http-{uuid} if"),
+        format!("\nbackend web-http-{uuid}\n"),
+        format!("default_backend web-tcp-{uuid}\n"),
+        format!("\nbackend web-tcp-{uuid}\n"),
+    ] {
+        assert!(text.contains(&line), "{text}");
+    }
+}
+
+#[test]
 fn a_redirect_to_https_is_a_rule() {
     let mut route = http("a.test", "/", "web");
     if let Rule::Http(rule) = &mut route.rule {

@@ -123,14 +123,14 @@ fn text(record: &AuditRecord) -> String {
             Ok(()) => shorten(part, 9),
             Err(_) => part.to_owned(),
         });
-    let mut text = format!(
+    let mut text = plain(&format!(
         "{}Z  {} from {} with {}  {place}{}",
         time.get(..19).unwrap_or_default(),
         record.who,
         from.unwrap_or_default(),
         record.credential,
         action.collect::<Vec<_>>().join("/")
-    );
+    ));
     if record.is_refused {
         text.push_str(&format!("  {}", red("refused")));
     }
@@ -146,14 +146,41 @@ fn text(record: &AuditRecord) -> String {
             (_, Value::Null) => format!("{} → none", shown(before)),
             _ => format!("{} → {}", shown(before), shown(after)),
         };
-        // A line break in a value must not pass for another record.
-        text.push_str(&format!(
-            "\n    {}",
-            format!("{field}: {change}").replace('\n', " ")
-        ));
+        text.push_str("\n    ");
+        text.push_str(&plain(&format!("{field}: {change}")));
     }
     text
 }
 
+/// Replaces control characters, also those of colours: a line break could forge a record, and `ESC [ 8 m` hides the later ones.
+fn plain(text: &str) -> String {
+    text.replace(char::is_control, " ")
+}
+
 /// How many records are shown without `-n`.
 const USUAL_COUNT: usize = 50;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_field_of_a_record_brings_control_characters() {
+        let hostile = "a\x1b[8m\r\n\u{9b}b";
+        let record = AuditRecord {
+            who: hostile.to_owned(),
+            credential: hostile.to_owned(),
+            action: hostile.to_owned(),
+            place: Place::team(hostile),
+            changes: vec![Change {
+                field: hostile.to_owned(),
+                before: Value::from(hostile),
+                after: Value::from(hostile),
+            }],
+            ..AuditRecord::default()
+        };
+        let shown = text(&record);
+        let controls: String = shown.matches(char::is_control).collect();
+        assert_eq!(controls, "\n", "{shown:?}");
+    }
+}

@@ -224,18 +224,22 @@ fn check(check: &HealthCheck) -> Check {
         },
         _ => CheckKind::Tcp,
     };
-    let nanos = |ns: Option<u64>| ns.filter(|ns| *ns > 0).map(Duration::from_nanos);
+    // The cell stores whole milliseconds. With a finer value, the stored group would never equal the wanted one.
+    let whole_millis = |ns: Option<u64>| {
+        let duration = ns.map(|ns| Duration::from_millis(ns / 1_000_000));
+        duration.filter(|duration| !duration.is_zero())
+    };
     Check {
         kind,
         // The host's daemon makes the checks, outside the job's limits.
-        interval: nanos(check.interval_ns)
+        interval: whole_millis(check.interval_ns)
             .unwrap_or(default.interval)
             .max(MIN_CHECK_INTERVAL),
         threshold: check
             .threshold
             .filter(|n| *n > 0)
             .unwrap_or(default.threshold),
-        start_timeout: nanos(check.start_timeout_ns).unwrap_or(default.start_timeout),
+        start_timeout: whole_millis(check.start_timeout_ns).unwrap_or(default.start_timeout),
         kill_down: check.kill_down,
     }
 }

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::model::{
-    Counts, Env, NewJob, Port as ModelPort, PortService, ProcessType, VolumeRequest,
+    Counts, Env, HealthCheck, NewJob, Port as ModelPort, PortService, ProcessType, VolumeRequest,
 };
 
 const APP: &str = "11111111-1111-4111-8111-111111111111";
@@ -179,6 +179,50 @@ fn a_type_may_name_the_scheduler_of_its_jobs() {
     web.scheduler = Some("deadline".to_owned());
     let group = group(&app(), &release, &[], &Formation::default(), "web", 1, &[]).unwrap();
     assert_eq!(group.unwrap().scheduler.as_deref(), Some("deadline"));
+}
+
+#[test]
+fn groups_with_odd_values_are_not_written_again() {
+    for (ns, start_timeout_ms) in [
+        (0, 30_000),
+        (60, 30_000),
+        (5_000_000_001, 5_000),
+        (u64::MAX, u64::MAX / 1_000_000),
+    ] {
+        let check = HealthCheck {
+            kind: "https".to_owned(),
+            interval_ns: Some(ns),
+            start_timeout_ns: Some(ns),
+            threshold: Some(0),
+            status: Some(0),
+            ..HealthCheck::default()
+        };
+        let port = ModelPort {
+            service: Some(PortService {
+                name: "api".to_owned(),
+                check: Some(check),
+                ..PortService::default()
+            }),
+            ..ModelPort::default()
+        };
+        let mut release = release();
+        let web = release.processes.get_mut("web").unwrap();
+        web.ports = vec![port.clone(), port];
+        web.env = [("EMPTY", "")].into();
+        web.scheduler = Some(String::new());
+        let mut catalog = catalog(&[("web", 1), ("agent", 1)]);
+        Arc::make_mut(&mut catalog.releases).insert(RELEASE.to_owned(), Arc::new(release));
+
+        let changes = reconcile(&catalog, []);
+        let stored = [".web", ".agent"].map(|kind| {
+            let json = serde_json::to_vec(&*group_of(&changes, kind)).unwrap();
+            Arc::new(serde_json::from_slice::<Group>(&json).unwrap())
+        });
+        assert_eq!(reconcile(&catalog, &stored), vec![], "{ns} ns");
+        let service = stored[0].spec.ports[0].service.as_ref().unwrap();
+        let start_timeout = service.check.as_ref().unwrap().start_timeout;
+        assert_eq!(start_timeout.as_millis(), u128::from(start_timeout_ms));
+    }
 }
 
 #[test]

@@ -8,6 +8,7 @@ use std::{
 
 use flynn_sched::{
     Cluster, ClusterState, GroupId, Host, HostId, JobId, Phase, remote::log_drain::LogDrain,
+    spec::Partition,
 };
 use futures::{
     FutureExt as _, StreamExt as _, TryStreamExt as _,
@@ -189,6 +190,8 @@ impl Platform {
 
     /// The last lines of the job of `group` that wrote last, to explain a failure. Jobs that are not up are preferred. Empty if the
     /// host does not answer soon, since a user is waiting.
+    ///
+    /// The platform's own jobs give no lines: their logs are for admins, and viewers read deployments and events.
     pub(crate) async fn last_lines(&self, state: &ClusterState, group: &GroupId) -> Vec<String> {
         let Some(streams) = &self.streams else {
             return Vec::new();
@@ -202,6 +205,7 @@ impl Platform {
         let are_all_up = state.jobs_of(group).all(is_up);
         let reads = state
             .jobs_of(group)
+            .filter(|job| job.spec.partition != Partition::System)
             .filter(|job| are_all_up || !is_up(job))
             .filter_map(|job| {
                 let job = describe(state, job)?;

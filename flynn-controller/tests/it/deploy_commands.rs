@@ -16,6 +16,7 @@ use tokio::{
 
 use crate::{
     cli::{FLYNN, User},
+    deploy::ended,
     streams::FakeStreams,
     world::{DEADLINE, World, controller_of, live, release_of, up},
 };
@@ -123,6 +124,46 @@ async fn a_failed_deployment_is_told_with_the_last_lines_of_its_job() {
     assert!(told.contains(&lines) && told.contains(why), "{told}");
     let shown = user.says("-a blog deployment").await;
     assert!(shown.contains(why) && shown.ends_with(&lines), "{shown}");
+}
+
+/// Viewers read deployments and events, and only admins may read the logs of such an app.
+#[tokio::test]
+async fn a_failed_deployment_of_a_system_app_keeps_no_lines_of_its_log() {
+    let world = World::with_hosts(1).await;
+    let streams = Arc::new(FakeStreams::new());
+    let platform = world.platform_with(Arc::<FakeStreams>::clone(&streams));
+    let _controller = controller_of(platform.clone());
+    let app = App {
+        meta: [(App::SYSTEM.to_owned(), "true".to_owned())].into(),
+        ..App::named("router")
+    };
+    let app = platform.create_app(app).await.unwrap();
+    let mut release = release_of(&app, "ok");
+    let first = platform.create_release(release.clone()).await.unwrap();
+    platform.set_release("router", &first.id).await.unwrap();
+    let command = ProcessType::command(["hang"]);
+    release.processes.insert("release".to_owned(), command);
+    let second = platform.create_release(release).await.unwrap();
+    let deployment = platform.deploy("router", &second.id).await.unwrap();
+    world
+        .until("the release command runs", |state| {
+            state.jobs().any(|job| job.status.phase == Phase::Starting)
+        })
+        .await;
+    let state = world.cluster.snapshot().await.unwrap();
+    let job = state.jobs().next().unwrap();
+    streams.write(job.id.as_str(), 1, "stderr", "for admins");
+    let crashed = JobStatus {
+        phase: Phase::Crashed,
+        exit_status: Some(1),
+        ..JobStatus::default()
+    };
+    let report = vec![(job.id.clone(), crashed)];
+    world.cluster.report(&job.host, report).await.unwrap();
+    let events = ended(world.store(), &deployment).await;
+    let last = events.last().unwrap();
+    assert!(last.error.contains("release command"), "{}", last.error);
+    assert_eq!(last.last_lines, [""; 0]);
 }
 
 #[tokio::test]

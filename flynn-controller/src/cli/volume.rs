@@ -1,6 +1,6 @@
 //! volume list, add, move, remove, restore: a change replaces the jobs of the volume's process type.
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use flynn_sched::Bytes;
 
 use super::{
@@ -161,6 +161,20 @@ async fn purge(
 ) -> Result<()> {
     context.on_app_as(Role::Admin).await?;
     let volumes = client.volumes(&app.id).await?;
+    let fitting: Vec<_> = volumes
+        .iter()
+        .filter(|it| is_named(it, named, it.decommissioned_at.is_none()))
+        .map(|it| match it.decommissioned_at {
+            None => format!("{} (of {}, in use)", it.id, it.job_type),
+            Some(at) => format!("{} (of {}, removed at {at})", it.id, it.job_type),
+        })
+        .collect();
+    ensure!(
+        fitting.len() < 2,
+        "there are several volumes {}: name one by its id: {}",
+        named.path,
+        fitting.join(", ")
+    );
     let is_used = volumes.iter().any(|it| is_named(it, named, true));
     let (_, mut id) = find(client, app, named, is_used).await?;
     let (path, which) = (

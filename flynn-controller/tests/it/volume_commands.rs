@@ -56,3 +56,21 @@ async fn the_type_says_which_of_two_volumes_with_one_path_is_restored_or_purged(
     let used = volumes.iter().filter(|it| it.decommissioned_at.is_none());
     assert_eq!(Vec::from_iter(used.map(|it| &it.job_type)), ["web"]);
 }
+
+#[tokio::test]
+async fn a_path_that_fits_a_removed_volume_and_one_in_use_purges_neither() {
+    let mut world = World::with_hosts(1).await;
+    world.blog(0).await;
+    let user = world.user().await;
+    for command in ["add web /data", "remove /data", "add web /data"] {
+        user.says(&format!("-a blog volume {command}")).await;
+    }
+    let told = user.is_told("-a blog volume remove /data --purge -y").await;
+    let volumes = world.platform.volumes("blog").await.unwrap();
+    assert_eq!(volumes.len(), 2, "{told}");
+    for volume in volumes {
+        let state = volume.decommissioned_at.map_or("in use", |_| "removed");
+        let listed = format!("{} (of web, {state}", volume.id);
+        assert!(told.contains(&listed), "{told}");
+    }
+}

@@ -255,9 +255,7 @@ async fn purge(
     named: &str,
     yes: bool,
 ) -> Result<()> {
-    let mut all = client.all_resources().await?.into_iter();
-    let removed = all.find(|it| it.is_called(named) && it.removed_at.is_some());
-    let (resource, others) = match removed {
+    let (resource, others) = match removed_to_purge(client, app, named).await? {
         Some(removed) => (removed, Vec::new()),
         None => choose(client, app, named).await?,
     };
@@ -266,8 +264,15 @@ async fn purge(
         resource.removed_at.is_some() || resource.apps.len() == 1,
         "other apps use {name}, too; remove it from them first"
     );
+    let apps = client.apps().await?;
+    let owner = apps.iter().find(|it| resource.apps.contains(&it.id));
+    let owner = owner.map_or("another app", |it| it.name.as_str());
+    let which = match resource.removed_at {
+        None => "the database",
+        Some(_) => "the removed database",
+    };
     confirm(
-        &format!("Purge the database {name}? This cannot be undone."),
+        &format!("Purge {which} {name} of {owner}? This cannot be undone."),
         yes,
     )?;
     if resource.removed_at.is_none() {
@@ -277,6 +282,32 @@ async fn purge(
         .purge_resource(&resource.provider, &resource.id)
         .await?;
     context.format.print(name, |name| format!("Purged {name}."))
+}
+
+/// The removed database that a purge means, if it means one. Refuses if several databases fit, removed or in use.
+///
+/// A kind means only the app's own databases, even if another app's database has that word as its name. Any other name may mean
+/// another app's: that app may be deleted.
+async fn removed_to_purge(client: &Client, app: &App, named: &str) -> Result<Option<Resource>> {
+    let providers = client.providers().await?;
+    let is_kind = providers.iter().any(|it| it.name == named);
+    let mut fitting = client.all_resources().await?;
+    fitting.retain(|it| it.is_called(named) || kind(&providers, it) == named);
+    fitting.retain(|it| !is_kind || it.apps.contains(&app.id));
+    let listed: Vec<_> = fitting
+        .iter()
+        .map(|it| match it.removed_at {
+            None => format!("{} ({}, in use)", it.id, it.name),
+            Some(at) => format!("{} ({}, removed at {at})", it.id, it.name),
+        })
+        .collect();
+    ensure!(
+        listed.len() < 2,
+        "{} has several databases that {named} can mean: name one by its id: {}",
+        app.name,
+        listed.join(", ")
+    );
+    Ok(fitting.pop().filter(|it| it.removed_at.is_some()))
 }
 
 fn print_removed(context: &Context, app: &App, left: &Resource) -> Result<()> {

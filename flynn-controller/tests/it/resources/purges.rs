@@ -1,0 +1,40 @@
+//! Which database `resource remove --purge` means.
+
+use std::sync::Arc;
+
+use super::world_with;
+
+#[tokio::test]
+async fn a_kind_does_not_mean_another_app_s_removed_database_of_that_name() {
+    let mut world = world_with(&Arc::default()).await;
+    let user = world.user().await;
+    for command in [
+        "-a blog resource add postgres --name postgres",
+        "-a blog resource remove postgres",
+        "-a shop resource add postgres",
+    ] {
+        user.says(command).await;
+    }
+    let purge = "-a shop resource remove postgres --purge";
+    let told = user.is_told(purge).await;
+    assert!(told.contains("database shop-postgres of shop?"), "{told}");
+    let said = user.says(&format!("{purge} -y")).await;
+    assert_eq!(said, "Purged shop-postgres.\n");
+    let told = user.is_told(&format!("{purge} -y")).await;
+    assert!(told.contains("shop has no database postgres"), "{told}");
+}
+
+#[tokio::test]
+async fn a_kind_that_fits_a_removed_database_and_one_in_use_purges_neither() {
+    let mut world = world_with(&Arc::default()).await;
+    let user = world.user().await;
+    for command in ["add postgres", "remove postgres", "add postgres --name new"] {
+        user.says(&format!("-a shop resource {command}")).await;
+    }
+    let purge = "-a shop resource remove postgres --purge -y";
+    let told = user.is_told(purge).await;
+    for part in ["(new, in use)", "(shop-postgres, removed at "] {
+        assert!(told.contains(part), "{told}");
+    }
+    assert_eq!(world.platform.all_resources().await.unwrap().len(), 2);
+}

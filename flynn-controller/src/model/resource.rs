@@ -92,6 +92,11 @@ impl Resource {
         self.removed_at.map(|removed| removed.after(Volume::KEPT))
     }
 
+    /// Is it in use at `now`, or can it still be restored?
+    pub(crate) fn is_kept(&self, now: Time) -> bool {
+        self.kept_until().is_none_or(|until| now < until)
+    }
+
     /// Adds its variables to those of an app. Where the app has another value already, the variable gets the resource's
     /// name in front: `SHOP_CACHE_REDIS_URL`.
     pub fn add_to(&self, env: &mut Env) {

@@ -146,8 +146,10 @@ impl Platform {
         let env = current.unwrap_or_default().env;
         let deleted = self.store.tombstones().await?;
         for id in resources {
-            let is_kept = |it: &&Resource| it.kept_until().is_none_or(|until| Time::now() < until);
-            let Some(resource) = all.iter().filter(is_kept).find(|it| it.id == *id) else {
+            let Some(resource) = all
+                .iter()
+                .find(|it| it.id == *id && it.is_kept(Time::now()))
+            else {
                 notes.push("One of its databases is not restored: it was purged.".to_owned());
                 continue;
             };

@@ -32,8 +32,7 @@ impl Platform {
     /// The databases of all apps, newest first, with those that can be restored.
     pub async fn all_resources(&self) -> Result<Vec<Resource>> {
         let (mut all, now) = (self.store.resources().await?, Time::now());
-        let is_kept = |it: &Resource| it.kept_until().is_none_or(|until| now < until);
-        all.retain(|resource| !resource.external_id.is_empty() && is_kept(resource));
+        all.retain(|resource| !resource.external_id.is_empty() && resource.is_kept(now));
         let roles = self.roles().await?;
         let shown = all.into_iter().filter_map(|resource| {
             let of_apps = resource.apps.iter().map(|app| roles.of(app));

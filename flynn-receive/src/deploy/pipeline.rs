@@ -314,6 +314,7 @@ impl Pipeline {
         let failed = |e| Error::upstream("the app's databases could not be looked up", e);
         let providers = controller.providers().await.map_err(failed)?;
         let known = controller.resources(&app.id).await.map_err(failed)?;
+        let current = self.current_release(app).await?.unwrap_or_default();
         let mut databases = Vec::new();
         for kind in &settings.database {
             let provider = providers.iter().find(|provider| provider.name == *kind);
@@ -323,8 +324,19 @@ impl Pipeline {
                 let why = format!("flynn.toml: database: {kind} is not made here, only {kinds}");
                 Error::refused(why)
             })?;
-            if let Some(known) = known.iter().find(|it| it.provider == provider.id) {
-                databases.push(known.clone());
+            let of_kind: Vec<_> = known
+                .iter()
+                .filter(|it| it.provider == provider.id)
+                .collect();
+            if let Some(chosen) = choose_database(&of_kind, &current) {
+                if of_kind.len() > 1 && !chosen.is_used_by(&current) {
+                    let (app, name) = (&app.name, &chosen.name);
+                    let line = format!(
+                        "-----> The app uses none of its {kind} databases, and gets the oldest: {name}. For another, type `flynn -a {app} resource attach NAME --replace`"
+                    );
+                    console.line(line).await;
+                }
+                databases.push(chosen.clone());
                 continue;
             }
             console
@@ -542,6 +554,14 @@ impl Pipeline {
     }
 }
 
+/// The oldest database that the release uses, or else the oldest of all.
+fn choose_database<'r>(databases: &[&'r Resource], release: &Release) -> Option<&'r Resource> {
+    databases
+        .iter()
+        .copied()
+        .min_by_key(|it| (!it.is_used_by(release), it.created_at))
+}
+
 /// Makes the release of an artifact, by its id, after an app's current one.
 type Next<'a> = dyn Fn(&App, Option<&Release>, &str) -> Result<Release> + Send + Sync + 'a;
 
@@ -553,7 +573,27 @@ pub(crate) const MAX_OVERTAKEN: u32 = 5;
 
 #[cfg(test)]
 mod tests {
+    use flynn_controller::model::Time;
+
     use super::*;
+
+    #[test]
+    fn a_push_takes_the_database_in_use_or_else_the_oldest() {
+        let [new, old] = [2, 1].map(|number| Resource {
+            id: format!("database{number}"),
+            env: [("DATABASE_URL", format!("postgres://databases/{number}"))]
+                .into_iter()
+                .collect(),
+            created_at: Some(Time::from_millis(number)),
+            ..Resource::default()
+        });
+        let mut release = Release::default();
+        assert_eq!(choose_database(&[&new, &old], &release), Some(&old));
+        new.add_to(&mut release.env);
+        assert_eq!(choose_database(&[&new, &old], &release), Some(&new));
+        old.add_to(&mut release.env);
+        assert_eq!(choose_database(&[&new, &old], &release), Some(&old));
+    }
 
     #[test]
     fn the_accounts_of_one_team_leave_pushes_to_other_teams() {

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use flynn_host::blob::BlobName;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::client::Connection;
 use crate::{
@@ -34,13 +34,43 @@ impl Archive {
         let good = timeout(PATIENCE, good)
             .await
             .map_err(|_| no_good_backup())??;
-        self.mark(primary, "all").await?;
-        if !self.is_whole_since(&good).await? {
-            return Err(Error::backup(
+        let (_, last) = self.mark(primary, "all").await?;
+        self.blobs_until(&good, &last).await?.ok_or_else(|| {
+            Error::backup(
                 "the log of writes lacks a part: try again in a few minutes, when there is a new backup",
-            ));
+            )
+        })
+    }
+
+    /// The blobs of `good`, with the log up to the stored file `last` at least. `None` if that log has a hole.
+    ///
+    /// A replica with a full disk serves the blobs of the others but does not list them, so its list may end before `last`.
+    pub(super) async fn blobs_until(
+        &self,
+        good: &Good,
+        last: &str,
+    ) -> Result<Option<Vec<BlobName>>> {
+        let dir = format!("log/{}/", good.base.series);
+        let last = self.name(&format!("{dir}{last}"))?;
+        let deadline = Instant::now() + LAG;
+        let mut blobs = self.blobs_of(good).await?;
+        while !blobs.contains(&last) {
+            if Instant::now() >= deadline {
+                return Err(Error::backup(
+                    "the blob store does not list the newest part of the log of writes: make room if a server's disk is full, and try again",
+                ));
+            }
+            sleep(RETRY).await;
+            blobs = self.blobs_of(good).await?;
         }
-        self.blobs_of(&good).await
+        let first = self.trial_of(good).await?.log;
+        let later = blobs
+            .iter()
+            .filter_map(|it| it.as_str().rsplit_once(dir.as_str()))
+            .map(|(_, file)| file)
+            .filter(|file| *file > first.as_str());
+        let is_whole = are_consecutive([&*first].into_iter().chain(later));
+        Ok(is_whole.then_some(blobs))
     }
 
     /// The newest good backup, unless it is from before an upgrade of `server` or a fork: then it lacks all later writes.
@@ -205,6 +235,8 @@ const SYSTEM: &str = "SELECT system_identifier FROM pg_control_system()";
 pub(super) const TRIALS: &str = "backup_trials";
 const RETRY: Duration = Duration::from_millis(200);
 const PATIENCE: Duration = Duration::from_secs(120);
+/// How long a replica with room may take to list a blob that another one has stored.
+const LAG: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
 mod tests {
@@ -263,6 +295,48 @@ mod tests {
         let (late, dropped, ()) = tokio::join!(late, dropped, store);
         late.unwrap();
         dropped.unwrap_err();
+    }
+
+    /// The name of a file of the log.
+    fn file(number: u8) -> String {
+        format!("00000001{number:016X}")
+    }
+
+    /// As [`ahead`], with a trial that has replayed the first file of the log.
+    async fn tried(dir: &tempfile::TempDir) -> (Archive, Good) {
+        let (archive, good) = ahead(dir).await;
+        let trial = Trial {
+            log: file(1),
+            ..Trial::default()
+        };
+        archive.add_good(&good, trial).await.unwrap();
+        store_file(&archive, 1).await;
+        (archive, good)
+    }
+
+    async fn store_file(archive: &Archive, number: u8) {
+        let name = format!("log/1/{}", file(number));
+        archive.put(&name, Vec::new()).await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_backup_needs_the_listed_log_up_to_its_last_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let (archive, good) = tried(&dir).await;
+        let last = file(2);
+        let error = archive.blobs_until(&good, &last).await.unwrap_err();
+        assert!(error.to_string().contains("does not list"), "{error}");
+
+        let late = async {
+            sleep(LAG / 2).await;
+            store_file(&archive, 2).await;
+        };
+        let (blobs, ()) = tokio::join!(archive.blobs_until(&good, &last), late);
+        let name = archive.name(&format!("log/1/{last}")).unwrap();
+        assert!(blobs.unwrap().unwrap().contains(&name));
+
+        store_file(&archive, 4).await;
+        assert_eq!(archive.blobs_until(&good, &file(4)).await.unwrap(), None);
     }
 
     #[test]

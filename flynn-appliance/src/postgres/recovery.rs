@@ -269,9 +269,9 @@ async fn store_present(archive: &Archive, server: &Connection, primary: &str) ->
         .newest_of(server)
         .await?
         .ok_or_else(no_good_backup)?;
-    let (now, _) = archive.mark(primary, "now").await?;
+    let (now, last) = archive.mark(primary, "now").await?;
     // After the mark: a hole shows only when a later file is stored.
-    if !archive.is_whole_since(&newest).await? {
+    if archive.blobs_until(&newest, &last).await?.is_none() {
         return Err(Error::backup(
             "the log of writes lacks a part, so the restore could not be undone: make room if the servers' disks are short, and try again when there is a new backup",
         ));

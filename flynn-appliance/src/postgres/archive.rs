@@ -63,6 +63,12 @@ impl Archive {
             sleep(RETRY).await;
             blobs = self.blobs_of(good).await?;
         }
+        let base = good.base.to_string();
+        if !blobs.iter().any(|it| it.as_str().contains(&base)) {
+            return Err(Error::backup(
+                "the newest backup lacks its full copy: try again when there is a new backup, within a day",
+            ));
+        }
         let first = self.trial_of(good).await?.log;
         let later = blobs
             .iter()
@@ -337,6 +343,15 @@ mod tests {
 
         store_file(&archive, 4).await;
         assert_eq!(archive.blobs_until(&good, &file(4)).await.unwrap(), None);
+    }
+
+    #[tokio::test]
+    async fn a_backup_without_its_base_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let (archive, good) = tried(&dir).await;
+        archive.delete_base(&good.base).await.unwrap();
+        let error = archive.blobs_until(&good, &file(1)).await.unwrap_err();
+        assert!(error.to_string().contains("lacks its full copy"), "{error}");
     }
 
     #[test]

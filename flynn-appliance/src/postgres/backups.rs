@@ -188,8 +188,10 @@ impl Postgres {
             if is_new {
                 archive.delete_base(&base).await?;
             }
-            return tried;
         }
+        let (good, trial) = tried?;
+        // The base stays if this fails: a failed write may have left the record on one replica.
+        archive.add_good(&good, trial).await?;
         tracing::info!("a backup was restored on trial, and is good");
         remove(&failed)
     }
@@ -240,7 +242,7 @@ impl Postgres {
     }
 
     /// Restores a base as of a moment at which there was a row that is gone now.
-    async fn try_out(&self, archive: &Archive, primary: &str, base: Base) -> Result<()> {
+    async fn try_out(&self, archive: &Archive, primary: &str, base: Base) -> Result<(Good, Trial)> {
         let (then, log) = archive.mark(primary, self.id.as_str()).await?;
         let past = self
             .recover(archive, TRIAL, &base, Some(&then.text))
@@ -265,7 +267,7 @@ impl Postgres {
             log,
             ..Trial::default()
         };
-        archive.add_good(&Good { at_ms, base }, trial).await
+        Ok((Good { at_ms, base }, trial))
     }
 
     /// The system identifier of our data, which is the first thing in this file in all versions.

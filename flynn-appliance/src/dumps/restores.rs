@@ -80,17 +80,19 @@ pub(super) async fn restore_at(
     let mut interrupted = match seen {
         None => None,
         Some(seen) if is_abandoned(archive, &name, seen).await? => read(archive, &name).await?,
-        Some(_) => {
-            return Err(Error::backup(
-                "another restore of this database is running: try again when it has ended",
-            ));
-        }
+        Some(_) => return Err(another_is_running()),
     };
     if let Some(record) = &interrupted
-        && has_ended(server, archive, primary, record).await?
+        && let Some(seen) = seen
     {
-        archive.delete(&name, |it| Some(it.version) == seen).await?;
-        interrupted = None;
+        let is_over = has_ended(server, archive, primary, record).await?;
+        if !is_unchanged(archive, &name, seen).await? {
+            return Err(another_is_running());
+        }
+        if is_over {
+            delete_ended(archive, &name, seen, record).await?;
+            interrupted = None;
+        }
     }
     let (id, undo, attempts) = if let Some(record) = interrupted {
         (record.id, record.undo, 1)
@@ -140,8 +142,12 @@ pub(super) async fn finish(server: &impl Dump, archive: &Archive, primary: &str)
             archive.delete(&name, |_| true).await?;
             continue;
         };
-        if has_ended(server, archive, primary, &record).await? {
-            archive.delete(&name, |it| it.version == seen).await?;
+        let is_over = has_ended(server, archive, primary, &record).await?;
+        if !is_unchanged(archive, &name, seen).await? {
+            continue;
+        }
+        if is_over {
+            delete_ended(archive, &name, seen, &record).await?;
             continue;
         }
         let (database, undo) = (record.database.clone(), record.undo.time.clone());
@@ -405,6 +411,8 @@ async fn end(archive: &Archive, record: &Record) -> Result<()> {
 }
 
 /// Is there a note of the restore's [`end`]? A replica that lacks the note asks the others.
+///
+/// This may take so long that another program takes the restore over, so ask [`is_unchanged`] afterwards.
 async fn has_ended(
     server: &impl Dump,
     archive: &Archive,
@@ -416,6 +424,23 @@ async fn has_ended(
     archive.has(&record.end_note()).await
 }
 
+/// Deletes a record that is still there, or is back, although its restore [`has_ended`].
+async fn delete_ended(archive: &Archive, name: &str, seen: Version, record: &Record) -> Result<()> {
+    // One attempt may have ended the restore while another one was writing.
+    if record.attempts > 1 {
+        tracing::warn!(
+            database = record.database,
+            undo = record.undo.time,
+            "a restore has ended after several attempts, and is not repeated: if the database is incomplete, restore it again"
+        );
+    }
+    archive.delete(name, |it| it.version == seen).await
+}
+
+fn another_is_running() -> Error {
+    Error::backup("another restore of this database is running: try again when it has ended")
+}
+
 /// May the tombstone of such a record have expired? A returning server can then bring back the record of a finished restore.
 fn is_stale(version: Version) -> bool {
     Duration::from_millis((now_ms() + MARGIN_MS).saturating_sub(version.0)) > MEMORY_OF_DELETED
@@ -424,6 +449,10 @@ fn is_stale(version: Version) -> bool {
 /// Is the record still at the version `seen` after [`SILENCE`]? Then its program has died, or this host is cut off from it.
 async fn is_abandoned(archive: &Archive, name: &str, seen: Version) -> Result<bool> {
     sleep(SILENCE).await;
+    is_unchanged(archive, name, seen).await
+}
+
+async fn is_unchanged(archive: &Archive, name: &str, seen: Version) -> Result<bool> {
     Ok(version(archive, name).await? == Some(seen))
 }
 

@@ -116,6 +116,10 @@ impl Dump for Fake {
     async fn marks(&self, addr: &str) -> Result<u64> {
         match addr {
             "cut off" => Err(Error::backup("no answer")),
+            "slow" => {
+                sleep(Duration::from_secs(10)).await;
+                Ok(1)
+            }
             _ => Ok(1),
         }
     }
@@ -252,6 +256,27 @@ async fn a_member_that_is_cut_off_from_the_primary_leaves_a_record_alone() {
     let (archive, name) = (&server.archive, name_of("shop"));
     archive.put(&name, INTERRUPTED.to_vec()).await.unwrap();
     finish(&server, archive, "cut off").await.unwrap_err();
+    assert_eq!(archive.get(&name).await.unwrap(), INTERRUPTED);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restore_that_is_taken_over_while_the_primary_is_asked_is_left_alone() {
+    let (server, _dir, _alone) = fake().await;
+    let (archive, name) = (&server.archive, name_of("shop"));
+    archive.put(&name, INTERRUPTED.to_vec()).await.unwrap();
+    let taken_over = async {
+        sleep(SILENCE + Duration::from_secs(5)).await;
+        archive.put(&name, INTERRUPTED.to_vec()).await.unwrap();
+    };
+    let (finished, restored, ()) = tokio::join!(
+        Box::pin(finish(&server, archive, "slow")),
+        server.restore_at("slow", "shop", FIRST),
+        taken_over
+    );
+    finished.unwrap();
+    let error = restored.unwrap_err().to_string();
+    assert!(error.contains("another restore"), "{error}");
+    assert_eq!(server.sends.load(Ordering::Relaxed), 0);
     assert_eq!(archive.get(&name).await.unwrap(), INTERRUPTED);
 }
 

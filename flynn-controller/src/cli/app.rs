@@ -10,7 +10,7 @@ use futures::TryStreamExt as _;
 use super::{
     args::RemoteCommand,
     config::Cluster,
-    context::{Context, confirm, git, git_remotes},
+    context::{Context, git, git_remotes},
     output::{ago, note},
 };
 use crate::{
@@ -32,7 +32,7 @@ pub(super) async fn create(
     // Asked before anything is created, so that a no leaves nothing behind.
     if in_repository && !remote.is_empty() {
         let url = name.as_ref().map(|name| cluster.git_remote(name));
-        may_replace(remote, &url.unwrap_or_default(), yes)?;
+        may_replace(context, remote, &url.unwrap_or_default(), yes)?;
     }
     let client = context.client()?;
     let name = name.unwrap_or_default();
@@ -219,7 +219,7 @@ pub(super) async fn delete(context: &Context, yes: bool, remote: &str) -> Result
     let (client, app) = context.on_app().await?;
     let name = &app.name;
     warn_of_splits(&client, &app).await?;
-    confirm(&format!("Delete {name} with its routes and releases?"), yes)?;
+    context.confirm(&format!("Delete {name} with its routes and releases?"), yes)?;
     let deletion = delete_and_wait(context, &client, &app, remote).await?;
     context.format.print(&deletion, |deletion| {
         let mut text = format!(
@@ -303,14 +303,14 @@ pub(super) async fn remote(context: &Context, command: &RemoteCommand) -> Result
     let RemoteCommand::Add { remote, yes } = command;
     let (_, app) = context.on_app().await?;
     let cluster = context.cluster()?;
-    may_replace(remote, &cluster.git_remote(&app.name), *yes)?;
+    may_replace(context, remote, &cluster.git_remote(&app.name), *yes)?;
     set_remote(cluster, &app.name, remote)
 }
 
 /// May we let this git remote lead to `new`?
-fn may_replace(remote: &str, new: &str, yes: bool) -> Result<()> {
+fn may_replace(context: &Context, remote: &str, new: &str, yes: bool) -> Result<()> {
     match git_remotes().iter().find(|(known, _)| known == remote) {
-        Some((_, url)) if url != new => confirm(
+        Some((_, url)) if url != new => context.confirm(
             &format!("There is a git remote {remote} already ({url}). Replace it?"),
             yes,
         ),

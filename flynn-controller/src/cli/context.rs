@@ -139,6 +139,36 @@ impl Context {
         self.format.print(&items, |_| table(header, rows))
     }
 
+    /// Asks on the terminal; without one the answer must be given by `--yes`.
+    pub(super) fn confirm(&self, question: &str, yes: bool) -> Result<()> {
+        use std::io::{BufRead as _, Write as _};
+        if yes {
+            return Ok(());
+        }
+        let question = match self.cluster_to_name()? {
+            Some(cluster) => format!("On cluster {cluster}: {question}"),
+            None => question.to_owned(),
+        };
+        if !std::io::stdin().is_terminal() {
+            bail!("{question} Nobody is at the terminal to ask: say yes with -y");
+        }
+        let mut err = std::io::stderr().lock();
+        write!(err, "{} [y/N] ", harmless(&question))?;
+        err.flush()?;
+        let mut answer = String::new();
+        std::io::stdin().lock().read_line(&mut answer)?;
+        match answer.trim() {
+            "y" | "Y" | "yes" => Ok(()),
+            _ => bail!("nothing was changed"),
+        }
+    }
+
+    /// The name of the cluster, if the user has several and could mistake it for another.
+    pub(super) fn cluster_to_name(&self) -> Result<Option<&str>> {
+        let name = self.cluster()?.name.as_str();
+        Ok((self.config.clusters.len() > 1).then_some(name))
+    }
+
     /// The first cluster that fits. Several entries may lead to one cluster: the named one is tried first, then the default.
     pub(super) fn find_cluster(&self, fits: impl Fn(&Cluster) -> bool) -> Option<&Cluster> {
         [self.cluster.as_deref(), None]
@@ -251,26 +281,6 @@ pub(super) fn about<T>(what: &str, hint: &str, result: Result<T, ClientError>) -
     match result {
         Err(error) if error.is_not_found() => bail!("{what} does not exist; {hint}"),
         other => Ok(other?),
-    }
-}
-
-/// Asks on the terminal; without one the answer must be given by `--yes`.
-pub(super) fn confirm(question: &str, yes: bool) -> Result<()> {
-    use std::io::{BufRead as _, Write as _};
-    if yes {
-        return Ok(());
-    }
-    if !std::io::stdin().is_terminal() {
-        bail!("{question} Nobody is at the terminal to ask: say yes with -y");
-    }
-    let mut err = std::io::stderr().lock();
-    write!(err, "{} [y/N] ", harmless(question))?;
-    err.flush()?;
-    let mut answer = String::new();
-    std::io::stdin().lock().read_line(&mut answer)?;
-    match answer.trim() {
-        "y" | "Y" | "yes" => Ok(()),
-        _ => bail!("nothing was changed"),
     }
 }
 

@@ -231,11 +231,13 @@ impl Client<'_> {
         self.context.on_app_as(Role::Operator).await?;
         let (_, app, resource) = self.resource().await?;
         let (client, to) = (resource::patient_client(self.context)?, Rewind { at });
+        let cluster = self.context.cluster_to_name()?;
+        let cluster = cluster.map_or_else(String::new, |name| format!(" -c {name}"));
         note("Restoring. This can take a few minutes for each GB.");
         let rewound = client.rewind_resource(&resource.provider, &resource.id, &to);
         self.context.format.print(&rewound.await?, |rewound| {
             let (Rewound { at, undo, no_undo }, name) = (rewound, &resource.name);
-            let back = format!("`flynn -a {} {command} restore --name {name} --at {undo}`", app.name);
+            let back = format!("`flynn{cluster} -a {} {command} restore --name {name} --at {undo}`", app.name);
             match no_undo {
                 None => format!("{name} is as it was at {at}. {back} undoes that."),
                 Some(why) => format!(

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 
 use super::{
     app,
-    context::{Context, about, confirm},
+    context::{Context, about},
     output::{ago, day, note},
     resource::patient_client,
 };
@@ -62,7 +62,7 @@ pub(super) async fn purge(context: &Context, yes: bool, remote: &str) -> Result<
     } else {
         "the deleted app"
     };
-    confirm(
+    context.confirm(
         &format!("Purge {which} {name} with its volumes and databases? This cannot be undone."),
         yes,
     )?;

@@ -7,7 +7,7 @@ use super::{
     args::people::{GrantArgs, PeopleCommand, PlaceArgs, RoleArg, TeamCommand, UserCommand},
     audit,
     config::Cluster,
-    context::{Context, about, confirm},
+    context::{Context, about},
     login,
     output::{line, note, table},
 };
@@ -67,7 +67,7 @@ async fn user(context: &Context, command: Option<UserCommand>) -> Result<()> {
             if own.name == *name && own.grants.iter().any(is_lowered) {
                 let question =
                     format!("You may not be able to undo this. Lower your own role to {grant}?");
-                confirm(&question, yes)?;
+                context.confirm(&question, yes)?;
             }
             let granted = client.grant(name, &grant).await;
             about(
@@ -93,7 +93,7 @@ async fn user(context: &Context, command: Option<UserCommand>) -> Result<()> {
             if client.rights().await?.name == name {
                 let question =
                     format!("You may not be able to undo this. Give up your own role for {place}?");
-                confirm(&question, yes)?;
+                context.confirm(&question, yes)?;
             }
             let revoked = client.revoke(&name, &place).await;
             if let Some(error) = unknown_app
@@ -109,7 +109,7 @@ async fn user(context: &Context, command: Option<UserCommand>) -> Result<()> {
             return print_invitation(context, &about(&format!("account {name}"), USERS, reset)?);
         }
         UserCommand::Remove { name, yes } => {
-            confirm(&format!("Remove {name} with all tokens and SSH keys?"), yes)?;
+            context.confirm(&format!("Remove {name} with all tokens and SSH keys?"), yes)?;
             about(
                 &format!("account {name}"),
                 USERS,

@@ -5,7 +5,7 @@ use futures::future::join_all;
 
 use super::{
     args::ReleaseCommand,
-    context::{Context, confirm, release},
+    context::{Context, release},
     deployment::follow,
     limit,
     output::{ago, note, shorten, table},
@@ -115,7 +115,7 @@ pub(super) async fn run(context: &Context, command: Option<ReleaseCommand>) -> R
             for warning in rollback.warnings() {
                 note(&warning);
             }
-            confirm(
+            context.confirm(
                 &format!("Deploy release {name} of {} again?", app.name),
                 yes,
             )?;
@@ -131,7 +131,7 @@ pub(super) async fn run(context: &Context, command: Option<ReleaseCommand>) -> R
             yes,
         } => {
             let release = release(&client, &app, Some(&named)).await?;
-            confirm(&format!("Delete release {named} of {}?", app.name), yes)?;
+            context.confirm(&format!("Delete release {named} of {}?", app.name), yes)?;
             client.delete_release(&app.name, &release.id).await?;
             note(&format!("Deleted release {named}."));
             Ok(())

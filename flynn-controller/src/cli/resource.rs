@@ -8,7 +8,7 @@ use futures::future::join_all;
 
 use super::{
     args::database::{ProviderCommand, ResourceCommand},
-    context::{Context, about, confirm, http},
+    context::{Context, about, http},
     deployment::deploy_changed,
     output::{ago, day, note},
 };
@@ -98,7 +98,7 @@ pub(super) async fn run(context: &Context, command: Option<ResourceCommand>) -> 
             } else {
                 ""
             };
-            confirm(
+            context.confirm(
                 &format!("The databases of all apps are away during the upgrade{risk}. Upgrade?"),
                 yes,
             )?;
@@ -271,7 +271,7 @@ async fn purge(
         None => "the database",
         Some(_) => "the removed database",
     };
-    confirm(
+    context.confirm(
         &format!("Purge {which} {name} of {owner}? This cannot be undone."),
         yes,
     )?;

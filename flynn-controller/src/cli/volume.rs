@@ -5,7 +5,7 @@ use flynn_sched::Bytes;
 
 use super::{
     args::{VolumeCommand, VolumeName},
-    context::{Context, confirm, release},
+    context::{Context, release},
     output::{day, note},
     resource::patient_client,
     scale::scale,
@@ -60,7 +60,7 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
         VolumeCommand::Move { volume, host, yes } => {
             let (before, id) = find(&client, &app, &volume, true).await?;
             let path = volume.path;
-            confirm(
+            context.confirm(
                 &format!(
                     "On another host, {path} begins empty, or as it was there last. What it holds now stays where it is. Move it?"
                 ),
@@ -185,7 +185,7 @@ async fn purge(
             "the removed volume"
         },
     );
-    confirm(
+    context.confirm(
         &format!(
             "Purge {which} {path} of {}? This cannot be undone.",
             app.name

@@ -1,5 +1,7 @@
 //! The command `flynn` against the API.
 
+mod clusters;
+
 use std::{net::TcpListener, process::Output, sync::Arc};
 
 use axum::{

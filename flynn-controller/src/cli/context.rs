@@ -43,7 +43,7 @@ impl Context {
         })
     }
 
-    /// The cluster: that of the app's git remote, the one named, or the default.
+    /// The cluster: the one named, that of the app's git remote, or the default.
     pub(super) fn cluster(&self) -> Result<&Cluster> {
         if self.cluster.is_none()
             && let Some(cluster) = self.remote_cluster()?
@@ -178,25 +178,38 @@ impl Context {
             .find(|cluster| fits(cluster))
     }
 
+    /// The cluster that the git remotes lead to. If an app is named, only the remotes of that app count.
     fn remote_cluster(&self) -> Result<Option<&Cluster>> {
         let mut remotes = Vec::new();
         for (remote, url) in git_remotes() {
-            if let Some(cluster) = self.find_cluster(|it| app_of(it, &url).is_some()) {
-                remotes.push((remote, cluster));
+            if let Some(cluster) = self.find_cluster(|it| app_of(it, &url).is_some())
+                && let Some(app) = app_of(cluster, &url)
+            {
+                remotes.push((remote, cluster, app));
             }
         }
         let named = self.app.clone();
         let named = named.or_else(|| git(&["config", "flynn.remote"]));
         let found = remotes.iter().find(|it| Some(&it.0) == named.as_ref());
-        if found.is_some() || self.app.is_some() {
-            return Ok(found.map(|it| it.1));
+        if let Some((_, cluster, _)) = found {
+            return Ok(Some(*cluster));
+        }
+        if let Some(app) = &self.app {
+            remotes.retain(|it| it.2 == *app);
+            let (configured, default) =
+                (git(&["config", "flynn.remote"]), self.config.cluster(None)?);
+            let chosen = remotes.iter().find(|it| Some(&it.0) == configured.as_ref());
+            let chosen = chosen.or_else(|| remotes.iter().find(|it| it.1.name == default.name));
+            if let Some((_, cluster, _)) = chosen {
+                return Ok(Some(*cluster));
+            }
         }
         ensure!(
             remotes.iter().all(|it| it.1.name == remotes[0].1.name),
             "the git remotes lead to several clusters ({}): name a remote with -a or `git config flynn.remote`, or a cluster with -c",
             remotes
                 .iter()
-                .map(|(remote, cluster)| format!("{remote}: {}", cluster.name))
+                .map(|(remote, cluster, _)| format!("{remote}: {}", cluster.name))
                 .collect::<Vec<_>>()
                 .join(", ")
         );

@@ -14,6 +14,11 @@ async fn user_with(others: &[&str]) -> User {
     user
 }
 
+async fn git(user: &User, args: &str) {
+    let status = user.command("git").args(args.split(' ')).status().await;
+    assert!(status.unwrap().success(), "git {args}");
+}
+
 /// What is asked before a removal, with these options.
 async fn question(user: &User, options: &str) -> String {
     let mut command = user.command(FLYNN);
@@ -29,4 +34,24 @@ async fn a_question_names_the_cluster_if_there_are_several() {
     assert!(!asked.contains("On cluster"), "{asked}");
     let asked = question(&user_with(&["eu"]).await, "-c eu").await;
     assert!(asked.contains("On cluster eu: Remove ann"), "{asked}");
+}
+
+#[tokio::test]
+async fn a_named_app_is_on_the_cluster_that_its_git_remotes_lead_to() {
+    let user = user_with(&["eu", "us"]).await;
+    git(&user, "init -q").await;
+    for (change, expected) in [
+        ("remote add blog ssh://us/blog.git", "On cluster test:"),
+        ("remote add one ssh://eu/shop.git", "On cluster eu:"),
+        ("remote add two ssh://us/shop.git", "(one: eu, two: us)"),
+        ("remote add three ssh://test/shop.git", "On cluster test:"),
+        ("config flynn.remote blog", "On cluster test:"),
+        ("config flynn.remote one", "On cluster eu:"),
+    ] {
+        git(&user, change).await;
+        let asked = question(&user, "-a shop").await;
+        assert!(asked.contains(expected), "{change}: {asked}");
+    }
+    let asked = question(&user, "-c us -a shop").await;
+    assert!(asked.contains("On cluster us:"), "{asked}");
 }

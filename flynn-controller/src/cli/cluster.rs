@@ -79,9 +79,13 @@ pub(super) fn run(format: Format, command: Option<ClusterCommand>) -> Result<()>
             note(&format!("Cluster {name} added."));
         }
         ClusterCommand::Remove { name } => {
+            let was_default = config.cluster(None).is_ok_and(|it| it.name == name);
             config.remove(&name)?;
             config.save(&path)?;
             note(&format!("Cluster {name} removed."));
+            if was_default && let Ok(next) = config.cluster(None) {
+                note(&format!("{} is now the default cluster.", next.name));
+            }
         }
         ClusterCommand::Default { name: Some(name) } => {
             config.set_default(&name)?;

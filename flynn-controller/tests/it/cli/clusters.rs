@@ -55,3 +55,16 @@ async fn a_named_app_is_on_the_cluster_that_its_git_remotes_lead_to() {
     let asked = question(&user, "-c us -a shop").await;
     assert!(asked.contains("On cluster us:"), "{asked}");
 }
+
+#[tokio::test]
+async fn whoever_removes_the_default_cluster_is_told_the_next_one() {
+    let user = user_with(&["eu", "us"]).await;
+    for (name, next) in [
+        ("us", ""),
+        ("test", "eu is now the default cluster.\n"),
+        ("eu", ""),
+    ] {
+        let told = user.is_told(&format!("cluster remove {name}")).await;
+        assert_eq!(told, format!("Cluster {name} removed.\n{next}"));
+    }
+}

@@ -22,7 +22,7 @@ use tokio_util::io::{ReaderStream, StreamReader};
 use super::{
     args::webhook::{DeployCommand, WebhookCommand},
     config::Cluster,
-    context::{Context, behind_routers, read_password},
+    context::{Context, behind_routers, git, read_password},
     output::{line, note},
 };
 use crate::{
@@ -38,6 +38,16 @@ pub(super) async fn deploy(
 ) -> Result<ExitCode> {
     let dir = dir.unwrap_or_else(|| PathBuf::from("."));
     ensure!(dir.is_dir(), "{} is not a directory", dir.display());
+    if context.named_app()?.is_none()
+        && let Some(here) = repository_of(Path::new("."))
+        && let Some(there) = repository_of(&dir)
+    {
+        ensure!(
+            here == there,
+            "{} is in another git repository, so the git remotes here do not tell its app: name the app with -a, or run `flynn deploy` there",
+            dir.display()
+        );
+    }
     let (_, app) = context.on_app().await?;
     let path = |what| format!("/apps/{}/{what}", segment(&app.id));
     let mut headers = HeaderMap::new();
@@ -170,6 +180,12 @@ fn host(cluster: &Cluster) -> String {
 /// The receiver behind the cluster's routers.
 fn receiver(cluster: &Cluster) -> Result<Http> {
     Ok(behind_routers(cluster, &host(cluster), "receiver")?)
+}
+
+/// Where git keeps the repository that a directory is in. Worktrees share it, as they share the remotes.
+fn repository_of(dir: &Path) -> Option<PathBuf> {
+    let found = git(&["-C", dir.to_str()?, "rev-parse", "--git-common-dir"])?;
+    dir.join(found).canonicalize().ok()
 }
 
 /// The names of the files that git would take, also from submodules and nested repositories. Each ends with a zero byte.

@@ -68,3 +68,20 @@ async fn whoever_removes_the_default_cluster_is_told_the_next_one() {
         assert_eq!(told, format!("Cluster {name} removed.\n{next}"));
     }
 }
+
+#[tokio::test]
+async fn another_repository_is_not_deployed_to_the_app_of_this_one() {
+    let user = user_with(&[]).await;
+    git(&user, "init -q").await;
+    git(&user, "init -q blog").await;
+    std::fs::create_dir(user.dir.path().join("site")).unwrap();
+    for (args, expected) in [
+        ("deploy blog", "blog is in another git repository"),
+        // These get as far as the next check.
+        ("deploy site", "no app is named"),
+        ("deploy", "no app is named"),
+    ] {
+        let told = user.is_told(args).await;
+        assert!(told.contains(expected), "{args}: {told}");
+    }
+}

@@ -72,6 +72,7 @@ const PG_VERSION: &str = "PATH=/usr/lib/postgresql/$(psql -XAtc \"select current
 const PG_DUMP: &str = "pg_dump --format=custom --no-owner --no-acl";
 /// Leaves out the objects of Heroku's dumps that apps may not create. Only the dump's head, with its list of contents, goes to the disk:
 /// `tee` ends when `pg_restore --list` has read enough. Heroku has the schema `heroku_ext` on the search path: without it, `citext` minds case.
+/// The list always begins with comments, so it was not written if `grep` selects nothing.
 const PG_RESTORE: &str = r#"dir=$(mktemp -d) && cd "$dir" && trap 'rm -r "$dir"' EXIT || exit
 tee /dev/fd/3 3>&1 >head 2>/dev/null | pg_restore --list >all || {
     echo 'Nothing was changed. If this is a file of SQL, load it with `flynn pg psql < FILE`.' >&2
@@ -79,7 +80,10 @@ tee /dev/fd/3 3>&1 >head 2>/dev/null | pg_restore --list >all || {
 }
 refused='^[0-9; ]+((COMMENT - )?(EVENT TRIGGER|EXTENSION (- )?pg_stat_statements|SCHEMA (- )?_heroku)|[A-Z ]+ _heroku)( |$)'
 grep -aE "$refused" all | sed 's/^[0-9; ]*/Left out: /' >&2
-grep -avE "$refused" all >wanted
+grep -avE "$refused" all >wanted || {
+    echo 'Nothing was changed: the list of contents could not be written. Make room on the disk of the host, and try again.' >&2
+    exit 1
+}
 cat head - | pg_restore --dbname="$PGDATABASE" --use-list=wanted --clean --if-exists --no-owner --no-acl --single-transaction || {
     echo 'The restore has failed, and has changed nothing. If the error above names a table or view that depends on a restored one, drop that first with `flynn pg psql`.' >&2
     exit 1
@@ -416,6 +420,21 @@ mod tests {
         let dumped = dump_to(to, async { Ok(ExitCode::SUCCESS) }).await;
         let error = dumped.unwrap_err().to_string();
         assert!(error.contains("not a regular file"), "{error}");
+    }
+
+    #[test]
+    fn nothing_is_restored_if_the_list_of_contents_cannot_be_written() {
+        let fakes = "mktemp() { echo \"$PWD/job\"; }
+            pg_restore() { if [ \"$1\" = --list ]; then echo '; Archive'; else echo restored; fi; }";
+        for (full, is_restored) in [("other", true), ("wanted", false)] {
+            let dir = tempfile::tempdir().unwrap();
+            let script = format!("mkdir job; ln -s /dev/full job/{full}\n{fakes}\n{PG_RESTORE}");
+            let mut shell = std::process::Command::new("sh");
+            shell.args(["-c", &script]).current_dir(dir.path());
+            let ran = shell.output().unwrap();
+            assert_eq!(ran.status.success(), is_restored, "{ran:?}");
+            assert_eq!(ran.stdout == b"restored\n", is_restored, "{ran:?}");
+        }
     }
 
     #[test]

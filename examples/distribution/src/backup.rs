@@ -9,6 +9,7 @@
 //! | `blobs/<name>` | all blobs but those in `LEFT_OUT`, then the newest backups of apps' databases |
 //! | `volumes/<owner>/<name>.tar` | what the volumes hold |
 //! | `broken/volumes/…` | nothing: it follows a volume that could not be read to its end |
+//! | `problems.json` | only in an incomplete backup: what it lacks, as sentences |
 
 mod databases;
 mod file;
@@ -368,6 +369,9 @@ async fn write<W: Write + Send>(
             None => summary.volumes += 1,
         }
     }
+    if !summary.problems.is_empty() {
+        file.json(PROBLEMS, &summary.problems).await?;
+    }
     let summary = Summary {
         apps: apps.len(),
         releases: releases.len(),
@@ -604,5 +608,6 @@ const BLOBS: &str = "blobs/";
 /// Where the registry keeps manifests, configurations and layers among the blobs.
 const IMAGE_PARTS: &str = "images/";
 const BROKEN: &str = "broken/";
+const PROBLEMS: &str = "problems.json";
 /// The blobs that are not copied: the caches and sources of builds, and a bucket's mark. Of databases, `databases` chooses the newest.
 const LEFT_OUT: [&str; 4] = ["caches/", "sources/", blobs::MARK, Archive::DIR];

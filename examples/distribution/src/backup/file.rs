@@ -167,9 +167,16 @@ impl Reader {
     pub(super) async fn json<T: DeserializeOwned>(&mut self, name: &str) -> Result<T> {
         let item = self.next().await?;
         let item = item.filter(|item| item.name == name);
-        let mut item = item.with_context(|| format!("the backup has no {name} in its place"))?;
+        let item = item.with_context(|| format!("the backup has no {name} in its place"))?;
+        item.json().await
+    }
+}
+
+impl Item {
+    pub(super) async fn json<T: DeserializeOwned>(self) -> Result<T> {
+        let Self { name, mut content } = self;
         let mut json = Vec::new();
-        while let Some(bytes) = item.content.next().await {
+        while let Some(bytes) = content.next().await {
             json.extend(bytes.context("the backup is damaged or cut off")?);
         }
         serde_json::from_slice(&json).with_context(|| format!("{name} is not understood"))

@@ -43,8 +43,8 @@ use tokio::{
 };
 
 use super::{
-    APPS, ARTIFACTS, BLOBS, BROKEN, IMAGES, RELEASES, RESTORING, Store, Summary, change_volumes,
-    client, databases, deployed_blobs,
+    APPS, ARTIFACTS, BLOBS, BROKEN, IMAGES, PROBLEMS, RELEASES, RESTORING, Store, Summary,
+    change_volumes, client, databases, deployed_blobs,
     file::{Item, Reader, content_of},
     keys::{Class, class},
     passphrase, path_of, running, values,
@@ -440,6 +440,14 @@ async fn restore_contents(
     let mut absent = volumes.clone();
     let mut stale = backups_of_earlier_restores(operator).await?;
     while let Some(mut item) = file.next().await? {
+        if item.name == PROBLEMS {
+            for problem in item.json::<Vec<String>>().await? {
+                note(&format!(
+                    "This backup was incomplete when it was made: {problem}."
+                ));
+            }
+            continue;
+        }
         if let Some(volume) = item
             .name
             .strip_prefix(BROKEN)

@@ -230,7 +230,11 @@ fn a_missing_volume_is_reported_and_begins_empty_only_on_request() -> Result<()>
     )?;
     says(
         &String::from_utf8(restored.stderr)?,
-        &["The backup lacks volume /data of diary", id],
+        &[
+            "The backup lacks volume /data of diary",
+            id,
+            "incomplete when it was made: it lacks volume /data",
+        ],
     )
 }
 

@@ -453,10 +453,14 @@ async fn restore_contents(
             .strip_prefix(BROKEN)
             .and_then(|it| volumes.get(it))
         {
-            note(&format!(
-                "The backup could not read all of {}: files may be missing.",
-                describe(volume)
-            ));
+            // tar has accepted the archive, as it does with one that breaks off between two files.
+            if !without.contains(&volume.id) {
+                let host = client(operator, &state, &volume.host_id)?;
+                let removed = host.remove_volume(&volume.app, &volume.id).await;
+                removed.with_context(|| describe(volume))?;
+                summary.volumes = summary.volumes.saturating_sub(1);
+                absent.insert(path_of(volume), volume.clone());
+            }
             continue;
         }
         absent.remove(&item.name);

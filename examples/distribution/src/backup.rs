@@ -340,7 +340,10 @@ async fn write<W: Write + Send>(
         let content = match content.await {
             Ok(Some(content)) => content,
             // To remove a volume is how a person accepts its loss.
-            _ if volume.decommissioned_at.is_some() => continue,
+            _ if volume.decommissioned_at.is_some() => {
+                note_removed(volume, "is missing or cannot be read");
+                continue;
+            }
             Ok(None) => {
                 lacks(&format!(
                     "which is missing on {id}: put it back, or remove it"
@@ -481,14 +484,29 @@ fn volumes_on_hosts(store: &mut Store, state: &ClusterState) -> Result<Vec<Volum
     let now = Time::now();
     let mut all = Vec::new();
     change_volumes(store, |_, volumes| {
+        volumes.retain(|volume| volume.is_kept(now));
         volumes.retain(|volume| {
             let is_removed = volume.decommissioned_at.is_some();
-            volume.is_kept(now) && !(is_removed && host_of(state, &volume.host_id).is_none())
+            let is_lost = is_removed && host_of(state, &volume.host_id).is_none();
+            if is_lost {
+                note_removed(volume, "is on a host that is down or removed");
+            }
+            !is_lost
         });
         all.extend_from_slice(volumes);
         Ok(())
     })?;
     Ok(all)
+}
+
+/// Says that the backup lacks a removed volume. The volumes of a deleted app count as removed, too.
+fn note_removed(volume: &Volume, why: &str) {
+    let Volume {
+        path, app, host_id, ..
+    } = volume;
+    note(&format!(
+        "The backup lacks volume {path} of the app with id {app}, which {why}. The volume was removed or its app deleted: if you still need it, look at {host_id}, and back up again."
+    ));
 }
 
 /// The slugs that releases run, and the manifests of their images.

@@ -167,7 +167,11 @@ fn a_volume_that_cannot_be_read_or_written_stops_no_backup_and_no_restore() -> R
     )?;
     old.flynn(&["-a", "diary", "scale", "web=0"])?;
     old.flynn(&["-a", "diary", "volume", "remove", "/data"])?;
-    checked(back_up(&old, "without")?, "a backup after the removal")?;
+    let made = checked(back_up(&old, "without")?, "a backup after the removal")?;
+    says(
+        &String::from_utf8(made.stderr)?,
+        &["lacks volume /data", "was removed"],
+    )?;
     old.stop()?;
 
     let new = Cluster::hosts(1)?;

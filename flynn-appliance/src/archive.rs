@@ -278,6 +278,25 @@ impl Archive {
         Ok(names)
     }
 
+    /// Fails unless `blobs` has all parts of `base`. A replica whose disk is nearly full may list only some, but it asks the others
+    /// for a blob that it lacks.
+    pub(crate) async fn check_parts(&self, base: &Base, blobs: &[BlobName]) -> Result<()> {
+        let dir = format!("{}{base}", self.dir);
+        let listed: BTreeSet<&str> = blobs
+            .iter()
+            .filter_map(|it| it.as_str().strip_prefix(&dir))
+            .collect();
+        let count = listed.len();
+        let has_no_hole = (0..count).all(|part| listed.contains(format!("{part:06}").as_str()));
+        let next = format!("{base}{count:06}");
+        if count > 0 && has_no_hole && !self.has(&next).await? {
+            return Ok(());
+        }
+        Err(Error::backup(
+            "the newest backup lacks its full copy, or a part of it: make room if a server's disk is full, or else try again when there is a new backup, within a day",
+        ))
+    }
+
     /// The blobs of the newest full copy that was restored on trial, of the log since then, and of earlier copies for the databases that it lacks.
     /// None if there is no such copy.
     ///

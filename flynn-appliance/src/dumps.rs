@@ -126,7 +126,11 @@ impl<D: Dump> Backups for D {
         let good = back_up(self, archive, primary).await?;
         let left_out = Vec::from_iter(archive.trial_of(&good).await?.left_out);
         match left_out.is_empty() {
-            true => archive.blobs_of(&good).await,
+            true => {
+                let blobs = archive.blobs_of(&good).await?;
+                archive.check_parts(&good.base, &blobs).await?;
+                Ok(blobs)
+            }
             false => Err(Error::backup(format!(
                 "the backup lacks {}: look for a locked table, a restore that has not ended, or a cause in the log of its servers",
                 left_out.join(", ")

@@ -63,12 +63,7 @@ impl Archive {
             sleep(RETRY).await;
             blobs = self.blobs_of(good).await?;
         }
-        let base = good.base.to_string();
-        if !blobs.iter().any(|it| it.as_str().contains(&base)) {
-            return Err(Error::backup(
-                "the newest backup lacks its full copy: try again when there is a new backup, within a day",
-            ));
-        }
+        self.check_parts(&good.base, &blobs).await?;
         let first = self.trial_of(good).await?.log;
         let later = blobs
             .iter()
@@ -352,6 +347,25 @@ mod tests {
         archive.delete_base(&good.base).await.unwrap();
         let error = archive.blobs_until(&good, &file(1)).await.unwrap_err();
         assert!(error.to_string().contains("lacks its full copy"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_backup_with_only_some_parts_of_its_base_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let (archive, good) = tried(&dir).await;
+        let part = |number: u8| format!("{}{number:06}", good.base);
+        let first_only = archive.blobs_of(&good).await.unwrap();
+        archive.put(&part(1), Vec::new()).await.unwrap();
+        archive
+            .check_parts(&good.base, &first_only)
+            .await
+            .unwrap_err();
+        archive.blobs_until(&good, &file(1)).await.unwrap().unwrap();
+
+        archive.put(&part(3), Vec::new()).await.unwrap();
+        archive.delete(&part(1), |_| true).await.unwrap();
+        let error = archive.blobs_until(&good, &file(1)).await.unwrap_err();
+        assert!(error.to_string().contains("a part of it"), "{error}");
     }
 
     #[test]

@@ -25,6 +25,10 @@ pub const META_TRIAL: &str = "flynn-controller.trial_percent";
 
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The most disk space that a job can request. No share and no quota counts these requests, but placement does: a huge one would
+/// steer the jobs of all teams. A request of zero for all would be simpler, but would replace the jobs that have an ordinary one.
+const MAX_DISK_REQUEST_BYTES: u64 = 16 << 30;
+
 /// What a host makes of a process type.
 #[must_use]
 pub fn process_spec(
@@ -271,6 +275,7 @@ fn set_resources(spec: &mut JobSpec, resources: &ProcessResources) {
     spec.max_files = Some(amount(filled.max_fd, |limits| limits.limit)).filter(|files| *files > 0);
     spec.max_processes = Some(amount(filled.max_procs, |limits| limits.limit)).filter(|n| *n > 0);
     spec.request = all(|limits| limits.request);
+    spec.request.disk_bytes = spec.request.disk_bytes.min(MAX_DISK_REQUEST_BYTES);
     spec.limit = all(|limits| limits.limit);
 }
 

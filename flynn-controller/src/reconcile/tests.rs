@@ -8,7 +8,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::model::{
-    Counts, Env, HealthCheck, NewJob, Port as ModelPort, PortService, ProcessType, VolumeRequest,
+    Counts, Env, HealthCheck, Limits, NewJob, Port as ModelPort, PortService, ProcessType,
+    VolumeRequest,
 };
 
 const APP: &str = "11111111-1111-4111-8111-111111111111";
@@ -179,6 +180,20 @@ fn a_type_may_name_the_scheduler_of_its_jobs() {
     web.scheduler = Some("deadline".to_owned());
     let group = group(&app(), &release, &[], &Formation::default(), "web", 1, &[]).unwrap();
     assert_eq!(group.unwrap().scheduler.as_deref(), Some("deadline"));
+}
+
+#[test]
+fn a_huge_request_of_disk_space_is_lowered_and_an_ordinary_one_is_kept() {
+    for (asked, counted) in [(100 << 20, 100 << 20), (1 << 51, 16 << 30)] {
+        let mut web = ProcessType::command(["./server"]);
+        web.resources.temp_disk = Some(Limits {
+            request: Some(asked),
+            limit: Some(asked),
+        });
+        let spec = process_spec(&app(), &release(), &[], "web", &web);
+        assert_eq!(spec.request.disk_bytes, counted);
+        assert_eq!(spec.limit.disk_bytes, asked.unsigned_abs());
+    }
 }
 
 #[test]

@@ -7,7 +7,7 @@ use flynn_sched::JobSpec;
 use super::{Platform, apps::check_service};
 use crate::{
     Error, Result,
-    model::{App, Env, Release, Resource, Role, Time, check_id, new_id},
+    model::{App, Env, ProcessType, Release, Resource, Role, Time, check_id, new_id},
     reconcile::{process_spec, services},
     secret,
 };
@@ -59,6 +59,9 @@ impl Platform {
         let current = self.current_release(&app.id).await?.unwrap_or_default();
         if app.is_system() && !self.caller.is_platform() {
             check_programs(&app, &current, &release)?;
+        }
+        if !app.is_system() {
+            check_release_command(&current, &release)?;
         }
         self.check_artifacts(&app, &release.artifacts).await?;
         self.check_privileges(&current, &release)?;
@@ -212,6 +215,24 @@ fn check_programs(app: &App, current: &Release, release: &Release) -> Result<()>
         "app {} is a part of the platform: a release can change its variables and limits, but not what it runs",
         app.name
     )))
+}
+
+/// Refuses a new volume of the release command: the app would get no record of it, and its data would be left on any host.
+///
+/// A volume that `current` names stays allowed, because clients copy that release to change a variable.
+fn check_release_command(current: &Release, release: &Release) -> Result<()> {
+    let paths = |of: &Release| -> BTreeSet<String> {
+        let command = of.processes.get(ProcessType::RELEASE);
+        let volumes = command.into_iter().flat_map(|it| &it.volumes);
+        volumes.map(|it| it.path.clone()).collect()
+    };
+    if paths(release).is_subset(&paths(current)) {
+        return Ok(());
+    }
+    Err(Error::invalid(
+        "processes",
+        "has volumes for the type release, which cannot keep files; give them to another type",
+    ))
 }
 
 /// Refuses a process type that the cell could not store.

@@ -286,6 +286,22 @@ async fn the_only_job_of_an_app_stops_first_if_its_release_names_a_volume() {
 }
 
 #[tokio::test]
+async fn a_release_command_cannot_name_a_volume() {
+    let world = World::with_hosts(1).await;
+    let app = world.platform.create_app(App::named("db")).await.unwrap();
+    let mut command = ProcessType::command(["ok"]);
+    command.volumes = vec![VolumeRequest {
+        path: "/data".to_owned(),
+        ..VolumeRequest::default()
+    }];
+    let mut release = release_of(&app, "ok");
+    release.processes.insert("release".to_owned(), command);
+    let refused = world.platform.create_release(release).await;
+    let error = refused.unwrap_err().to_string();
+    assert!(error.contains("volumes for the type release"), "{error}");
+}
+
+#[tokio::test]
 async fn an_app_gets_its_strategy_though_its_first_volume_is_interrupted() {
     let world = World::with_hosts(1).await;
     let app = world.platform.create_app(App::named("db")).await.unwrap();

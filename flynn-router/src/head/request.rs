@@ -89,13 +89,12 @@ impl RequestHead {
 
     /// The protocol that the client wants to change to; a body goes before the change (RFC 9110, 7.8).
     ///
-    /// An upgrade to `h2c` is ignored: later requests on that connection would bypass the router.
+    /// An upgrade to HTTP/2 is ignored: later requests on that connection would bypass the router.
     pub(crate) fn upgrade(&self, buffer: &[u8]) -> Option<Span> {
         let is_asked = self.fields.upgrade && !self.is_http_10;
         let line = self.fields.single(Role::Upgrade).ok()??;
         let mut protocols = buffer.get(line.value.clone())?.split(|b| *b == b',');
-        let is_h2c = protocols.any(|p| p.trim_ascii().eq_ignore_ascii_case(b"h2c"));
-        (is_asked && !is_h2c).then(|| line.value.clone())
+        (is_asked && !protocols.any(is_http2)).then(|| line.value.clone())
     }
 
     fn read_framing(&self, buffer: &[u8]) -> Result<Framing, Refusal> {
@@ -218,6 +217,13 @@ impl RequestHead {
         let text = std::str::from_utf8(&buffer[self.target.clone()]).ok()?;
         Target::parse(text, &buffer[self.method.clone()])
     }
+}
+
+/// Is this protocol of an `Upgrade` a name of HTTP/2? Drafts have names such as `h2c-17`, and a version may follow a slash.
+fn is_http2(protocol: &[u8]) -> bool {
+    let mut parts = protocol.trim_ascii().split(|b| !b.is_ascii_alphanumeric());
+    let name = parts.next().unwrap_or_default();
+    name.eq_ignore_ascii_case(b"h2c") || name.eq_ignore_ascii_case(b"h2")
 }
 
 /// The host of `authority` without its port; `None` if it is not one.

@@ -174,6 +174,11 @@ fn an_upgrade_needs_both_headers_and_may_have_a_body() {
     assert!(!upgrade(
         "Connection: upgrade\r\nUpgrade: websocket\r\nUpgrade: h2c"
     ));
+    for name in ["h2", "h2-14", "H2C-17", "h2c/1", "websocket, h2c-14"] {
+        let lines = format!("Connection: upgrade\r\nUpgrade: {name}");
+        assert!(!upgrade(&lines), "{name}");
+    }
+    assert!(upgrade("Connection: upgrade\r\nUpgrade: h264"));
     assert!(!upgrade("Connection: upgrade"));
     assert!(upgrade(
         "Connection: upgrade\r\nUpgrade: x\r\nContent-Length: 1"

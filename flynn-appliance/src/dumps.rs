@@ -20,6 +20,7 @@ use flynn_host::blob::{self, BlobName};
 use jiff::{civil::DateTime, tz::Offset};
 use tokio::{
     io::{AsyncRead, AsyncWrite, BufReader, duplex},
+    net::TcpSocket,
     sync::{Mutex, watch},
     time::{Instant, sleep, timeout},
 };
@@ -345,6 +346,8 @@ async fn make_room(dir: &Path, bytes: u64) -> Result<()> {
 /// A server beside ours that holds a backup. If it is dropped, the next backup or restore removes its files.
 struct Spare<D> {
     server: D,
+    /// Keeps jobs from getting the port while the server does not listen.
+    _port: TcpSocket,
     /// The directory above the server's, locked to show that the files are in use. Two restoring programs may share it.
     _lock: fs::File,
     _turn: tokio::sync::MutexGuard<'static, ()>,
@@ -361,9 +364,10 @@ impl<D: Dump> Spare<D> {
         }
         let dir = beside.dir().join(SPARE);
         clear(&dir).await?;
-        let addr = spare_addr().map_err(|source| file(&dir, source))?;
+        let (addr, port) = spare_addr().map_err(|source| file(&dir, source))?;
         let spare = Self {
             server: beside.spare(dir, addr)?,
+            _port: port,
             _lock: lock,
             _turn: turn,
         };
@@ -445,7 +449,8 @@ mod tests {
         let blobs = Arc::new(blob::FsBlobStore::open(dir.path()).await.unwrap());
         let (service, secret) = (ServiceName::parse("db").unwrap(), Secret::new("secret"));
         let archive = Archive::new(blobs, &service, secret.clone());
-        let server = Redis::new(dir.path().join("1"), spare_addr().unwrap(), secret).unwrap();
+        let (addr, _port) = spare_addr().unwrap();
+        let server = Redis::new(dir.path().join("1"), addr, secret).unwrap();
         let add = async |at_ms: u64| {
             let good = Good::parse(&format!("good/{at_ms}/dump/{at_ms}")).unwrap();
             archive.add_good(&good, Trial::default()).await.unwrap();

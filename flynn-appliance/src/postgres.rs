@@ -22,7 +22,7 @@ use async_trait::async_trait;
 use flynn_discovery::{InstanceId, http::Secret};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
-    net::TcpStream,
+    net::{TcpSocket, TcpStream},
     sync::Mutex,
     time::{Instant, sleep},
 };
@@ -51,6 +51,8 @@ pub struct Postgres {
     restoring: Mutex<()>,
     /// The databases that this process restores. A restore holds a second reference to its name until it ends.
     restores: Mutex<BTreeSet<Arc<str>>>,
+    /// Keeps jobs from getting the port of a spare server while it does not listen.
+    _port: Option<TcpSocket>,
 }
 
 #[derive(Debug, Default)]
@@ -119,6 +121,7 @@ impl Postgres {
             archive: None,
             restoring: Mutex::default(),
             restores: Mutex::default(),
+            _port: None,
         })
     }
 

@@ -3,7 +3,7 @@
 use std::{
     env, fs,
     io::{self, Write as _},
-    net::{Ipv4Addr, SocketAddr, TcpListener},
+    net::{Ipv4Addr, SocketAddr},
     os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown, lchown},
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -21,6 +21,7 @@ use rustix::{
 };
 use tokio::{
     io::AsyncReadExt as _,
+    net::TcpSocket,
     process::{Child, ChildStdin, ChildStdout},
     sync::watch,
     task::spawn_blocking,
@@ -410,9 +411,15 @@ pub(crate) fn check_room(dir: &Path, bytes: u64) -> Result<()> {
     Ok(())
 }
 
-/// A free address for a spare server.
-pub(crate) fn spare_addr() -> io::Result<SocketAddr> {
-    TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()
+/// A free address for a spare server, and a socket that reserves it. Keep the socket as long as the address is used.
+///
+/// Otherwise a job on the host's network could get the port by binding port 0, and we would send it the cluster's secret. The kernel
+/// does not choose a port that is bound. The server can still bind it by number: both set `SO_REUSEADDR`, and we do not listen.
+pub(crate) fn spare_addr() -> io::Result<(SocketAddr, TcpSocket)> {
+    let socket = TcpSocket::new_v4()?;
+    socket.set_reuseaddr(true)?;
+    socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
+    Ok((socket.local_addr()?, socket))
 }
 
 /// The host and the port of a server's address.
@@ -432,6 +439,15 @@ pub(crate) fn file(path: &Path, source: io::Error) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_port_of_a_spare_server_is_reserved_and_the_server_can_listen_on_it() {
+        let (addr, _port) = spare_addr().unwrap();
+        let taken = TcpSocket::new_v4().unwrap().bind(addr).unwrap_err();
+        assert_eq!(taken.kind(), io::ErrorKind::AddrInUse);
+        // This sets `SO_REUSEADDR`, as the servers do.
+        std::net::TcpListener::bind(addr).unwrap();
+    }
 
     #[test]
     fn clearing_fails_without_a_panic_when_the_runtime_shuts_down() {

@@ -20,8 +20,9 @@ impl Postgres {
         // Our directory may be new, and PostgreSQL's user must be able to enter it.
         self.runner.own_dir(&self.settings.dir)?;
         self.runner.own_dir(&dir)?;
+        let (addr, port) = spare_addr().map_err(|source| file(&dir, source))?;
         let mut settings = Settings {
-            addr: spare_addr().map_err(|source| file(&dir, source))?,
+            addr,
             dir,
             tls: None,
             archive_mode: None,
@@ -39,6 +40,7 @@ impl Postgres {
             archive: None,
             restoring: Mutex::default(),
             restores: Mutex::default(),
+            _port: Some(port),
         })
     }
 

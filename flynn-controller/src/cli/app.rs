@@ -252,7 +252,7 @@ pub(super) async fn warn_of_splits(client: &Client, app: &App) -> Result<()> {
     Ok(())
 }
 
-/// Deletes an app, and the git remote of this name if it leads to the app.
+/// Deletes an app, and the git remote of this name if it leads to the app and the user has only one cluster.
 pub(super) async fn delete_and_wait(
     context: &Context,
     client: &Client,
@@ -266,7 +266,14 @@ pub(super) async fn delete_and_wait(
         .iter()
         .any(|(known, url)| known == remote && ours.contains(url))
     {
-        let _ = git(&["remote", "remove", remote]);
+        // Without the remote, a following `delete --purge` would go to the default cluster.
+        if let Some(name) = context.cluster_to_name()? {
+            note(&format!(
+                "The git remote `{remote}` is kept, so that commands here still go to cluster {name}. `git remote remove {remote}` removes it."
+            ));
+        } else {
+            let _ = git(&["remote", "remove", remote]);
+        }
     }
     Ok(deletion)
 }

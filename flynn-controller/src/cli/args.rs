@@ -116,7 +116,7 @@ pub(crate) enum Command {
         /// Do not ask.
         #[arg(short, long)]
         yes: bool,
-        /// Name the git remote to remove too.
+        /// Name the git remote to remove too. With several clusters it is kept.
         #[arg(short, long, default_value = "flynn")]
         remote: String,
     },

@@ -394,6 +394,27 @@ async fn the_git_remote_of_a_renamed_app_is_removed_with_it() {
 }
 
 #[tokio::test]
+async fn commands_after_a_deletion_stay_on_the_cluster_of_the_deleted_app() {
+    let mut world = World::with_hosts(0).await;
+    let _controller = world.controller();
+    let user = world.user().await;
+    user.command("git").arg("init").output().await.unwrap();
+    user.says("create shop").await;
+    user.says("cluster add -f --default other example.com key --git-url ssh://other")
+        .await;
+    for command in [
+        "-a shop delete -y",
+        "restore shop",
+        "-a shop delete -y",
+        "-a shop delete --purge -y",
+        "create shop",
+    ] {
+        user.says(command).await;
+    }
+    world.platform.app("shop").await.unwrap();
+}
+
+#[tokio::test]
 async fn whoever_uses_the_first_name_of_a_renamed_app_learns_which_app_that_is() {
     let mut world = World::with_hosts(0).await;
     let _controller = world.controller();

@@ -24,6 +24,7 @@ use futures::FutureExt as _;
 use tokio::time::{Instant, sleep};
 
 use crate::{
+    backup::RESTORING,
     bootstrap, identity,
     settings::{self, Settings},
 };
@@ -127,6 +128,12 @@ async fn upgrade(
         // The restart of the store's only voter may outlast the lease.
         if is_lost(turn, operator).await {
             *turn = take_turn(operator).await?;
+        }
+        if let Some(why) = why_no_platform(operator).await? {
+            note(&format!(
+                "{all} run {RELEASE}. Only the hosts were upgraded, because {why}.{except}"
+            ));
+            return Ok(());
         }
         renew_platform(operator).await?;
         note(&format!("{all} and the platform run {RELEASE}.{except}"));
@@ -257,6 +264,18 @@ fn lock_holder(path: &Path, locks: &str) -> Result<Option<u32>> {
         (file.parse() == Ok(settings.ino())).then(|| process.parse().ok())?
     };
     Ok(locks.lines().filter_map(holder).find(is_open_in))
+}
+
+/// Why the cell has no platform to renew. The manifest's steps would make half of one, and a restore would be refused then.
+async fn why_no_platform(operator: &Operator) -> Result<Option<&'static str>> {
+    let restoring = Key::parse(RESTORING)?;
+    if operator.backend().get(&restoring).await?.is_some() {
+        return Ok(Some(
+            "a restore has not finished: repeat `flynn-host restore`",
+        ));
+    }
+    let apps = bootstrap::platform(operator).apps().await?;
+    Ok(apps.is_empty().then_some("the cell has no platform"))
 }
 
 /// Has the platform be as this release describes it: each of its apps in turn is deployed anew, or at least started anew.

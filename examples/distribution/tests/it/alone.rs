@@ -58,6 +58,10 @@ fn no_host_is_upgraded_while_another_is_lost() -> Result<()> {
     };
     until(&cluster, "up")?;
     upgrade_ends_without_its_lock(&cluster)?;
+    let upgraded = eventually("an upgrade of hosts without a platform", || {
+        checked(cluster.flynn_host(0, &["upgrade"]).output()?, "upgrade")
+    })?;
+    says(&String::from_utf8(upgraded.stderr)?, &["has no platform"])?;
     cluster.bed.kill_daemon(2)?;
     until(&cluster, "lost")?;
 

@@ -101,16 +101,13 @@ impl Bootstrap {
         let mut values = BTreeMap::new();
         for step in steps {
             match &step.0 {
-                Action::DeployApp(step) => {
+                Action::DeployApp(step) if is_system(platform, &step.id).await? => {
                     if let Some(release) = deployed(platform, &step.id).await? {
                         manifest::learn(&json!(step.env), &json!(release.env), &mut values);
                     }
                 }
-                Action::AddRoute { app, route, .. } => {
-                    let routes = match platform.routes(app).await {
-                        Err(Error::NotFound { .. }) => Vec::new(),
-                        routes => routes?,
-                    };
+                Action::AddRoute { app, route, .. } if is_system(platform, app).await? => {
+                    let routes = platform.routes(app).await?;
                     let is_it = |it: &&Route| route["service"] == it.service.as_str();
                     if let Some(present) = routes.iter().find(is_it) {
                         manifest::learn(route, &json!(present), &mut values);
@@ -423,6 +420,14 @@ impl Bootstrap {
                 why: format!("after {:?}: {missing}", self.limit),
             }),
         }
+    }
+}
+
+/// Is there an app of this name, and is it the platform's? A user's app may have the name of a part that a later release adds.
+async fn is_system(platform: &Platform, app: &str) -> Result<bool> {
+    match platform.app(app).await {
+        Err(Error::NotFound { .. }) => Ok(false),
+        found => Ok(found?.is_system()),
     }
 }
 

@@ -9,7 +9,7 @@ use flynn_controller::{
     model::App,
 };
 
-use crate::world::{DEADLINE, World};
+use crate::world::{DEADLINE, World, release_of};
 
 const MANIFEST: &str = r#"[
     { "action": "gen-key", "id": "admin-key", "name": "admin" },
@@ -208,4 +208,18 @@ async fn an_app_that_an_interrupted_bootstrap_did_not_scale_is_scaled_by_the_nex
     run(start(&world, "80")).await.unwrap();
     let again = world.platform.formations("part").await.unwrap().remove(0);
     assert_eq!(again.processes, formation.processes);
+}
+
+#[tokio::test]
+async fn a_users_app_with_the_name_of_a_part_gives_no_values() {
+    let world = World::with_hosts(1).await;
+    let platform = &world.platform;
+    let app = platform.create_app(App::named("part")).await.unwrap();
+    let mut release = release_of(&app, "sleep");
+    release.env.insert("KEY".to_owned(), "chosen".to_owned());
+    let release = platform.create_release(release).await.unwrap();
+    platform.set_release("part", &release.id).await.unwrap();
+    let steps = Step::parse_all(MANIFEST).unwrap();
+    let known = Bootstrap::values_of(platform, &steps).await.unwrap();
+    assert!(known.is_empty(), "{known:?}");
 }

@@ -64,7 +64,12 @@ pub async fn keep_in_bucket(operator: &Operator, cell: &str, options: Options) -
     let store = S3BlobStore::new(&bucket, FsBlobStore::open(dir.path()).await?)?;
     let name = &bucket.name;
     let unusable = || format!("bucket {name} cannot be used, and the blobs stay where they are");
-    let done = if let Some(present) = backend.get(&key).await? {
+    let stored = backend.get(&key).await?;
+    // The copy takes long, and another command may choose another bucket meanwhile.
+    let unchanged = stored
+        .as_ref()
+        .map_or(Condition::Absent, |it| Condition::Version(it.version));
+    let done = if let Some(present) = stored {
         let present: Bucket = serde_json::from_slice(&present.value)?;
         // Hosts that have not seen the change yet would go on uploading to the old bucket.
         ensure!(
@@ -87,7 +92,12 @@ pub async fn keep_in_bucket(operator: &Operator, cell: &str, options: Options) -
         format!("The cell keeps its blobs in bucket {name} now; {copied} were copied.")
     };
     let value = serde_json::to_vec(&bucket)?;
-    backend.put(&key, value.into(), Condition::Any).await?;
+    let written = backend.put(&key, value.into(), unchanged).await;
+    ensure!(
+        !matches!(written, Err(flynn_discovery::Error::Conflict { .. })),
+        "another command has set the cell's bucket meanwhile: type this again"
+    );
+    written?;
     note(&done);
     Ok(())
 }

@@ -88,6 +88,10 @@ pub(super) async fn remove(
     force: bool,
     format: Format,
 ) -> Result<ExitCode> {
+    ensure!(
+        Settings::load(data_dir)?.id != host,
+        "host {host} is this one, and would lock itself out: give this command on another"
+    );
     let operator = with_daemon(data_dir)?;
     let store = &**operator.backend();
     let is_unknown =
@@ -101,10 +105,6 @@ pub(super) async fn remove(
     let are_copied = has_blobs && !force && copy_blobs(&operator, &host).await?;
     let mut was_admitted = false;
     if force {
-        ensure!(
-            Settings::load(data_dir)?.id != host,
-            "host {host} is this one, and would lock itself out: give this command on another"
-        );
         // The others need a majority without it. A worker has no part in that, and may have filled what else would be read here.
         if !is_worker {
             operator.remove_member(&host).await?;

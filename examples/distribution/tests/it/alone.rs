@@ -77,6 +77,8 @@ fn no_host_is_upgraded_while_another_is_lost() -> Result<()> {
     refused(&upgrade.output()?, &refusal)?;
     // The daemon runs this program already, so the platform would be next.
     refused(&cluster.flynn_host(0, &["upgrade"]).output()?, &refusal)?;
+    let own = cluster.flynn_host(0, &["remove", "host1"]).output()?;
+    refused(&own, &["host1 is this one"])?;
     drain_is_refused_while_a_server_is_forgotten(&cluster)
 }
 

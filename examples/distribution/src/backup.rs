@@ -365,7 +365,11 @@ async fn write<W: Write + Send>(
             .with_context(failed)?;
         match failure {
             Some(why) => {
-                lacks(&format!("or a part of it ({why})"));
+                if volume.decommissioned_at.is_some() {
+                    note_removed(volume, "cannot be read to its end");
+                } else {
+                    lacks(&format!("or a part of it ({why})"));
+                }
                 file.json(&format!("{BROKEN}{}", path_of(volume)), &())
                     .await?;
             }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     Store, Stored, Txn,
     apps::{app_key, name_key},
-    drains::{DrainScope, drains_prefix, is_copy},
+    drains::{DrainScope, drained, drains_prefix, is_copy},
     formations::formation_key,
     key, prefix,
     releases::{index_key, last_number_key},
@@ -219,7 +219,12 @@ impl Store {
             }
             self.plan_team_drains(&mut txn, app).await?;
             for drain in tombstone.drains.iter().filter(|it| !is_copy(&it.id)) {
-                txn.put(drains_prefix(DrainScope::App(app))?.key(&drain.id)?, drain);
+                // The app may have another name now.
+                let drain = LogDrain {
+                    app: Some(drained(app)?),
+                    ..drain.clone()
+                };
+                txn.put(drains_prefix(DrainScope::App(app))?.key(&drain.id)?, &drain);
             }
             for resource in resources {
                 self.plan_resource_change(&mut txn, resource, &app.id, &|it| it.attach(&app.id))

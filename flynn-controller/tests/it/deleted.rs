@@ -11,7 +11,7 @@ use flynn_controller::{
 };
 use flynn_discovery::backend::{Condition, Prefix, list_all};
 use flynn_router::RouteStore as _;
-use flynn_sched::{Cluster as _, Transaction};
+use flynn_sched::{Cluster as _, Transaction, remote::log_drain::LogDrain};
 
 use crate::{
     cli::User,
@@ -236,6 +236,9 @@ async fn who_takes_the_name_of_a_deleted_app_gets_none_of_its_data() {
         "store-web"
     );
     platform.volume("store", "/data").await.unwrap();
+    let drains = list_all(&*world.backend, &LogDrain::all()).await.unwrap();
+    let drain: LogDrain = serde_json::from_slice(&drains[0].value).unwrap();
+    assert_eq!(drain.app.unwrap().name, "store");
 }
 
 #[tokio::test]

@@ -285,7 +285,11 @@ pub(crate) async fn tags(blobs: &dyn BlobStore, app: &str) -> Result<Vec<(BlobNa
     let mut tags = Vec::new();
     let of_app = ListOptions::prefix(format!("{TAGS}/{app}/"));
     for BlobInfo { name, .. } in blob::list_all(blobs, of_app).await? {
-        let text = blobs.get(&name).await?.bytes(64).await?;
+        let text = match blobs.get(&name).await {
+            // It was deleted after the listing.
+            Err(blob::Error::NotFound { .. }) => continue,
+            blob => blob?.bytes(64).await?,
+        };
         match Digest::parse(&String::from_utf8_lossy(&text)) {
             Ok(digest) => tags.push((name, digest)),
             // One app's malformed tag must not stop the collection for all apps.

@@ -260,6 +260,10 @@ impl BlobStore for Busy {
     }
 
     async fn get(&self, name: &BlobName) -> blob::Result<Blob> {
+        // Its owner deletes this tag between the listing and the reading.
+        if name.as_str().ends_with("/gone") {
+            self.store.delete(name, DeleteOptions::default()).await?;
+        }
         self.store.get(name).await
     }
 
@@ -281,6 +285,7 @@ async fn a_layer_that_a_push_has_asked_for_is_not_collected() {
     let registry = Registry::new().await;
     let used = registry.push("used").await.unwrap();
     registry.tag("latest", &used).await.unwrap();
+    registry.tag("gone", &used).await.unwrap();
     let old = registry.push("old").await.unwrap();
     let town = &registry.tiny.town;
     let http = Http::new(vec![format!("http://{}", registry.receiver.http)]).unwrap();

@@ -348,6 +348,10 @@ pub(crate) fn part(digest: Digest) -> Result<BlobName> {
 }
 
 fn tag(app: &App, tag: &str) -> Result<BlobName> {
+    // Listings take the last segment of the name for the tag.
+    if tag.contains('/') {
+        return Err(Error::invalid("the tag", "it has a slash; use another tag"));
+    }
     Ok(BlobName::parse(format!("{TAGS}/{}/{tag}", app.id))?)
 }
 

@@ -156,6 +156,8 @@ async fn only_whole_images_are_taken() {
 
     let like_a_step = format!("/v2/tiny/manifests/{whole}");
     refused(Method::PUT, &like_a_step, &manifest, "use another tag").await;
+    let nested = registry.tag("a%2Fb", &layer).await.unwrap_err();
+    assert!(nested.status().unwrap().is_client_error(), "{nested}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -38,7 +38,11 @@ impl Platform {
         let tombstone = self.tombstone(Role::Operator, app).await?;
         let mut notes = Vec::new();
         let app = match self.store.app(&tombstone.app.id).await? {
-            Some(begun) => begun,
+            Some(begun) => {
+                // It may have gone to another team since.
+                self.app_for(Role::Operator, &begun.id).await?;
+                begun
+            }
             None => {
                 self.restore_all_but_routes(&tombstone, restore, &mut notes)
                     .await?

@@ -12,6 +12,7 @@ use std::{
 
 use axum::http::{StatusCode, header};
 use flynn_controller::model::App;
+use flynn_discovery::backend::{Condition, Prefix, list_all};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
     sync::mpsc,
@@ -440,4 +441,25 @@ async fn git_is_given_the_key_of_the_named_cluster_or_of_the_default() {
         let said = String::from_utf8(helper.output().await.unwrap().stdout).unwrap();
         assert_eq!(said, format!("username=flynn\npassword={key}\n"));
     }
+}
+
+#[tokio::test]
+async fn only_the_present_team_of_an_app_finishes_its_restore() {
+    let mut world = World::with_hosts(0).await;
+    let _controller = world.controller();
+    let root = world.user().await;
+    root.says("team create acme").await;
+    root.says("team create beta").await;
+    let eve = User::invited(&root.says("user invite eve operator --team acme").await).await;
+    root.says("create shop --team acme").await;
+    root.says("-a shop delete -y").await;
+    let deleted = Prefix::parse("controller/deleted/apps/").unwrap();
+    let record = list_all(&*world.backend, &deleted).await.unwrap().remove(0);
+    root.says("restore shop").await;
+    root.says("-a shop team move beta").await;
+    // The record stays if a restore breaks off.
+    let kept = world.backend.put(&record.key, record.value, Condition::Any);
+    kept.await.unwrap();
+    has(&eve.is_told("restore shop").await, "does not exist");
+    root.says("restore shop").await;
 }

@@ -97,7 +97,7 @@ impl Mongodb {
         from: &mut (dyn AsyncRead + Send + Unpin),
     ) -> Result<()> {
         // An app can add rules that its older documents break.
-        let args = [args, &["--stopOnError", "--bypassDocumentValidation"]].concat();
+        let args = [args, &["--bypassDocumentValidation"]].concat();
         let mut tool = self.tool(RESTORE, addr, &args, (Stdio::piped(), Stdio::null()))?;
         let mut input = tool.stdin.take().expect("it is piped");
         let (copied, ended) = tokio::join!(
@@ -202,6 +202,8 @@ impl Dump for Mongodb {
         let addr = self.addr.to_string();
         let unreadable = |source| file(Path::new(RESTORE), source);
         let mut from = BufReader::new(from);
+        // No `--stopOnError`: a document that is deleted and inserted again during the dump can be in it twice. The tool then skips
+        // the second one, and still fails on other errors.
         if from.fill_buf().await.map_err(unreadable)?.first() != Some(&APART) {
             return self.read_in(&addr, &["--oplogReplay"], &mut from).await;
         }
@@ -229,7 +231,7 @@ impl Dump for Mongodb {
         let (mut to, mut from) = duplex(BLOCK);
         let (dumped, restored) = tokio::join!(
             async move { self.write_out(&own, &which, &mut to).await },
-            async move { self.read_in(addr, &[], &mut from).await }
+            async move { self.read_in(addr, &["--stopOnError"], &mut from).await }
         );
         restored.and(dumped)
     }

@@ -379,6 +379,43 @@ async fn a_view_that_mongodump_cannot_write_stops_only_the_backups_of_its_databa
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn documents_that_are_deleted_and_inserted_again_do_not_stop_a_backup_of_mongodb() {
+    if !mongodb::is_installed() {
+        return;
+    }
+    let dir = directory();
+    let blobs = Arc::new(FsBlobStore::open(dir.path().join("blobs")).await.unwrap());
+    let service = ServiceName::parse("db").unwrap();
+    let archive = Archive::new(blobs, &service, Secret::new(SECRET));
+    let host = address(181, 1).ip().to_string();
+    let (member, server) = start(Kind::Mongodb, dir.path().join("1"), &host, &archive).await;
+    let primary = server.addr().to_string();
+    let Some(Client::Mongodb(mut shop)) = Kind::Mongodb.connect(&host).await else {
+        panic!("no connection to the shop");
+    };
+    let ids = 0..50_000_i32;
+    let all: Vec<_> = ids.clone().map(|id| doc! { "_id": id }).collect();
+    let fill = doc! { "insert": "carts", "documents": all };
+    shop.run("shop", fill).await.unwrap().unwrap();
+
+    // Each round moves the first document to the end, where the dump reads it again.
+    let moving = Box::pin(async {
+        for id in ids.cycle() {
+            let delete =
+                doc! { "delete": "carts", "deletes": [{ "q": { "_id": id }, "limit": 1 }] };
+            shop.run("shop", delete).await.unwrap().unwrap();
+            let insert = doc! { "insert": "carts", "documents": [{ "_id": id }] };
+            shop.run("shop", insert).await.unwrap().unwrap();
+        }
+    });
+    tokio::select! {
+        () = moving => panic!("the writes have ended"),
+        made = server.back_up_now(&primary) => drop(made.unwrap()),
+    }
+    member.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_backup_of_redis_comes_back_in_place_and_on_another_host() {
     dumps_come_back(Kind::Redis).await;
 }

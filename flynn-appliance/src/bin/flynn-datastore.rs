@@ -202,13 +202,18 @@ async fn status(file: PathBuf) -> Result<ExitCode> {
     let service = config.service()?;
     let status = Status::read(&*config.connect().await?, &service).await?;
     let Some(state) = &status.state else {
-        if status.peers.iter().any(|peer| peer.has_data) {
+        let with_data = status.peers.iter().filter(|peer| peer.has_data);
+        let with_data: Vec<_> = with_data.map(|peer| &*peer.addr).collect();
+        if !with_data.is_empty() {
             let clear = match config.store {
-                None => format!(", delete {} on all", config.dir.join("discovery").display()),
-                Some(_) => String::new(),
+                None => ", and delete `discovery` in the dir of each",
+                Some(_) => "",
             };
             bail!(
-                "the store knows nothing of {service}, but hosts have data: stop all hosts{clear}, run the last primary with only itself in hosts, then stop it and run all as before"
+                "the store knows nothing of {service}, but these hosts have data: {}. Choose one of them: the last primary if it is among them, otherwise the last sync. \
+                 Stop all hosts{clear}. Run the chosen one with only itself in hosts, and check its data: all others will replace theirs with a copy. \
+                 Then stop it, put all hosts back, and run them without --found",
+                with_data.join(", ")
             );
         }
         let (alive, all) = (status.peers.len(), config.hosts.len());

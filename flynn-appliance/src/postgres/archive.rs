@@ -345,7 +345,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (archive, good) = tried(&dir).await;
         archive.delete_base(&good.base).await.unwrap();
-        let error = archive.blobs_until(&good, &file(1)).await.unwrap_err();
+        let blobs = archive.blobs_of(&good).await.unwrap();
+        let error = archive.check_parts(&good.base, &blobs).await.unwrap_err();
         assert!(error.to_string().contains("lacks its full copy"), "{error}");
     }
 

@@ -83,7 +83,7 @@ impl TeamLimits {
         if let Some((wanted, limit)) = exceeded(self.memory_bytes, |it| it.memory_bytes) {
             let (wanted, limit) = (flynn_sched::Bytes(wanted), flynn_sched::Bytes(limit));
             let cause = format!("would have {wanted} of memory limits, and its quota is {limit}");
-            let remedy = format!("{fewer}, lower a limit with `flynn limit set`");
+            let remedy = format!("{fewer}, lower a limit with `flynn limit set` or in flynn.toml");
             return refusal(cause, &remedy, "--memory SIZE");
         }
         if let Some((wanted, limit)) = exceeded(self.cpu_millis, |it| it.cpu_millis) {

@@ -243,6 +243,9 @@ struct Busy {
 impl BlobStore for Busy {
     async fn delete(&self, name: &BlobName, options: DeleteOptions) -> blob::Result<()> {
         let (_, digest) = name.as_str().rsplit_once('/').unwrap();
+        if digest == "gone" {
+            return self.store.delete(name, options).await;
+        }
         let path = format!("/v2/tiny/blobs/sha256:{digest}");
         let asked = self
             .registry

@@ -5,7 +5,7 @@
 //!
 //! The user [`READER`] reads, who may run no routine: merely opening a view can call the app's functions.
 
-use std::{convert::Infallible, time::Duration};
+use std::{collections::BTreeMap, convert::Infallible, time::Duration};
 
 use flynn_discovery::{http::Secret, one_line};
 use tokio::{io::AsyncWrite, time::sleep};
@@ -22,6 +22,11 @@ pub(super) struct Export<'a> {
     to: &'a mut (dyn AsyncWrite + Send + Unpin),
     /// The password of [`READER`], if this export gives way to apps.
     secret: Option<&'a Secret>,
+    /// By database, the tables that are yet to be read, each with its `create_time` just before the snapshot.
+    ///
+    /// The snapshot holds only rows, and the server reports no table that was dropped, renamed or altered in place since.
+    /// Renaming and altering set this time, which counts whole seconds.
+    unread: BTreeMap<String, BTreeMap<String, Vec<u8>>>,
 }
 
 impl<'a> Export<'a> {
@@ -31,17 +36,23 @@ impl<'a> Export<'a> {
         patience_s: u32,
         to: &'a mut (dyn AsyncWrite + Send + Unpin),
     ) -> Result<Self> {
-        let begin = format!(
+        let session = format!(
             "SET NAMES utf8mb4; SET character_set_results=binary, sql_mode='', sql_quote_show_create=ON, time_zone='+00:00', \
-             max_statement_time=0, net_write_timeout=86400, lock_wait_timeout={patience_s}; \
-             SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; START TRANSACTION READ ONLY, WITH CONSISTENT SNAPSHOT; \
-             SAVEPOINT unlocked"
+             max_statement_time=0, net_write_timeout=86400, lock_wait_timeout={patience_s}"
         );
-        server.run(&begin).await?;
+        server.run(&session).await?;
+        let mut unread: BTreeMap<String, BTreeMap<String, Vec<u8>>> = BTreeMap::new();
+        for mut table in server.table(TABLES).await? {
+            let created = table.pop().unwrap_or_default();
+            let tables = unread.entry(text(&table[0])).or_default();
+            tables.insert(text(&table[1]), created);
+        }
+        server.run(SNAPSHOT).await?;
         Ok(Self {
             server,
             to,
             secret: None,
+            unread,
         })
     }
 
@@ -120,6 +131,10 @@ impl<'a> Export<'a> {
             }
             self.server.run(UNLOCK).await?;
         }
+        let gone = self.unread.remove(database).unwrap_or_default();
+        if let Some(table) = gone.keys().next() {
+            return Err(changed(&format!("{name}.{}", identifier(table))));
+        }
 
         // Routines and events are copied as rows, so nothing parses their text.
         let its_own = format!("db = {literal}");
@@ -144,12 +159,17 @@ impl<'a> Export<'a> {
         let create = self.show(&format!("TABLE {name}")).await?;
         Step::Table.write(alone(&create[1]), self.to).await?;
 
+        let before = self.unread.get_mut(database);
+        let before = before.and_then(|tables| tables.remove(table));
         let (schema, table) = (quoted(database), quoted(table));
-        let engine = format!(
-            "SELECT engine FROM information_schema.tables WHERE table_schema = {schema} AND table_name = {table}"
+        let status = format!(
+            "SELECT engine, create_time FROM information_schema.tables WHERE table_schema = {schema} AND table_name = {table}"
         );
+        let status = self.server.table(&status).await?.pop();
+        let status = status.filter(|now| before.as_ref() == now.get(1));
+        let status = status.ok_or_else(|| changed(&name))?;
         // Such a table only shows the rows of other tables.
-        if self.server.ask(&engine).await? != "MRG_MyISAM" {
+        if status[0] != b"MRG_MyISAM" {
             let (addr, id, secret) = (self.server.addr().to_owned(), self.server.id(), self.secret);
             let read = tokio::select! {
                 read = self.rows(Step::Table, "INSERT", &name, "TRUE") => read,
@@ -158,11 +178,7 @@ impl<'a> Export<'a> {
             match read {
                 // The app has discarded the rows. Failing here would prevent every new copy.
                 Err(error) if has_code(&error, TABLESPACE_DISCARDED) => {}
-                Err(error) if has_code(&error, TABLE_DEF_CHANGED) => {
-                    return Err(Error::backup(format!(
-                        "{name} was created, rebuilt or truncated during the dump: if this repeats, pause migrations and TRUNCATE until a dump is complete"
-                    )));
-                }
+                Err(error) if has_code(&error, TABLE_DEF_CHANGED) => return Err(changed(&name)),
                 read => read?,
             }
         }
@@ -327,6 +343,12 @@ async fn give_way(addr: &str, secret: Option<&Secret>, reader: u32, probe: &str)
     }
 }
 
+fn changed(table: &str) -> Error {
+    Error::backup(format!(
+        "{table} was created, altered, renamed, dropped or truncated during the dump: if this repeats, pause migrations and TRUNCATE until a dump is complete"
+    ))
+}
+
 /// Runs text that an app controls. The server refuses the text unless it is exactly one statement.
 fn alone(statement: &[u8]) -> String {
     let digits: String = statement.iter().map(|it| format!("{it:02x}")).collect();
@@ -345,6 +367,9 @@ fn account(definer: &str) -> String {
     format!("{}@{}", quoted(user), quoted(host))
 }
 
+const TABLES: &str = "SELECT table_schema, table_name, create_time FROM information_schema.tables WHERE table_type <> 'VIEW'";
+const SNAPSHOT: &str = "\
+SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; START TRANSACTION READ ONLY, WITH CONSISTENT SNAPSHOT; SAVEPOINT unlocked";
 /// Lets apps change the tables that were read. The snapshot stays.
 const UNLOCK: &str = "ROLLBACK TO SAVEPOINT unlocked";
 /// The tables of the database `mysql` that hold users and their rights.

@@ -219,7 +219,7 @@ async fn a_dump_gives_way_to_a_migration_and_goes_on_with_the_next_database() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_that_meets_a_truncated_table_names_the_remedy() {
+async fn a_copy_that_meets_a_changed_table_names_the_remedy() {
     let (dir, host) = (directory(), address(129, 1).ip().to_string());
     let archive = archive(&dir).await;
     let (member, _server) = start(Kind::Mariadb, dir.path().join("1"), &host, &archive).await;
@@ -227,18 +227,30 @@ async fn a_copy_that_meets_a_truncated_table_names_the_remedy() {
     let addr = (address(129, 2).ip(), 3306).into();
     let copy = Mariadb::new(dir.path().join("2"), addr, Secret::new(SECRET)).unwrap();
     let mut all = log_in_at(&host, "flynn", Some(SECRET)).await.unwrap();
-    let lock = "LOCK TABLES shop.sales WRITE";
-    all.query_drop(lock).await.unwrap();
-    let migration = async {
-        let waits = "state = 'Waiting for table metadata lock'";
-        until("the copy waits", || reader_has(&host, waits)).await;
-        let truncate = "TRUNCATE shop.sales; UNLOCK TABLES";
-        all.query_drop(truncate).await.unwrap();
-    };
-    let (copied, ()) = tokio::join!(copy.copy(&upstream, true), migration);
-    let error = copied.unwrap_err().to_string();
-    assert!(error.contains("`shop`.`sales`"), "{error}");
-    assert!(error.contains("pause migrations"), "{error}");
+    let fill = "CREATE DATABASE wiki; CREATE TABLE wiki.pages SELECT 1 AS it";
+    all.query_drop(fill).await.unwrap();
+    for (change, table) in [
+        ("TRUNCATE shop.sales", "`shop`.`sales`"),
+        // The time of a definition counts whole seconds.
+        (
+            "DO SLEEP(1); ALTER TABLE wiki.pages ADD more int",
+            "`wiki`.`pages`",
+        ),
+        ("DROP TABLE wiki.pages", "`wiki`.`pages`"),
+    ] {
+        let lock = "LOCK TABLES shop.sales WRITE, wiki.pages WRITE";
+        all.query_drop(lock).await.unwrap();
+        let migration = async {
+            let waits = "state = 'Waiting for table metadata lock'";
+            until("the copy waits", || reader_has(&host, waits)).await;
+            all.query_drop(change).await.unwrap();
+            all.query_drop("UNLOCK TABLES").await.unwrap();
+        };
+        let (copied, ()) = tokio::join!(copy.copy(&upstream, true), migration);
+        let error = copied.unwrap_err().to_string();
+        assert!(error.contains(table), "{error}");
+        assert!(error.contains("pause migrations"), "{error}");
+    }
     member.shutdown().await;
 }
 

@@ -174,7 +174,16 @@ impl Postgres {
         let restoring = self
             .runner
             .spawn(&restore, args, (dump.into(), Stdio::null()))?;
-        self.runner.finish(&restore, restoring).await?;
+        let loaded = self.runner.finish(&restore, restoring).await;
+        loaded.map_err(|error| match error {
+            Error::Program { program, output } => Error::Program {
+                program,
+                output: format!(
+                    "{output}; the database is as it was. If a function, constraint or view is the cause, see \"Databases of apps\" in docs/operators.md"
+                ),
+            },
+            other => other,
+        })?;
         // The load writes much log, which servers with a short disk drop.
         store_present(archive, server, primary).await?;
         let owned = "pg_shdepend JOIN pg_database ON pg_database.oid = dbid JOIN pg_roles ON pg_roles.oid = refobjid \

@@ -203,7 +203,7 @@ impl Dump for Mongodb {
         let unreadable = |source| file(Path::new(RESTORE), source);
         let mut from = BufReader::new(from);
         // No `--stopOnError`: a document that is deleted and inserted again during the dump can be in it twice. The tool then skips
-        // the second one, and still fails on other errors.
+        // the second one, and still fails on other errors, unless they are in the same batch.
         if from.fill_buf().await.map_err(unreadable)?.first() != Some(&APART) {
             return self.read_in(&addr, &["--oplogReplay"], &mut from).await;
         }

@@ -38,6 +38,9 @@ const MAX_FOLLOWED: usize = 384;
 /// How many past logs of one team's apps are read from one host at once. More wait.
 const MAX_READ: usize = 32;
 
+/// How many bytes of text are read of one job's past. A host keeps 4 MiB, and bytes that are not UTF-8 become three each.
+const MAX_READ_BYTES: usize = 16 << 20;
+
 /// How many lines of a job's past are looked through for those that were written while its log was opened.
 const CATCH_UP_LINES: usize = 1000;
 
@@ -448,9 +451,23 @@ async fn read(
     job: Job,
     options: LogOptions,
 ) -> (Vec<LogLine>, bool) {
-    let lines: Vec<_> = open(&*streams, &host, job, &options).await.collect().await;
-    let is_whole = lines.iter().all(Result::is_ok);
-    (lines.into_iter().flatten().collect(), is_whole)
+    let most = options.lines.unwrap_or(usize::MAX);
+    // A worker is not trusted to stop. One line more shows that it sends too many.
+    let sent = open(&*streams, &host, job, &options).await;
+    let mut sent = sent.take(most.saturating_add(1));
+    let (mut lines, mut bytes, mut is_whole) = (Vec::new(), 0, true);
+    while let Some(line) = sent.next().await {
+        let Ok(line) = line else {
+            is_whole = false;
+            continue;
+        };
+        bytes += line.msg.len();
+        if lines.len() == most || bytes > MAX_READ_BYTES {
+            return (lines, false);
+        }
+        lines.push(line);
+    }
+    (lines, is_whole)
 }
 
 /// Resolves when a host is lost.

@@ -41,6 +41,8 @@ pub(crate) struct FakeStreams {
     refuses: bool,
     /// The host accepts who wants to attach or to read a log, and says nothing more.
     is_silent: bool,
+    /// The hosts repeat logs without end.
+    lies: bool,
     /// The volumes that were made, as `host/name`.
     pub(crate) made: Mutex<Vec<String>>,
     /// The volumes that were deleted, as `host/name`.
@@ -58,6 +60,7 @@ impl FakeStreams {
             executed: Mutex::default(),
             refuses: false,
             is_silent: false,
+            lies: false,
             made: Mutex::default(),
             removed: Mutex::default(),
             machines: Mutex::default(),
@@ -110,6 +113,9 @@ impl JobStreams for FakeStreams {
         let live = self.live.subscribe();
         let mut past = self.lines.lock().get(job).cloned().unwrap_or_default();
         past.retain(|line| options.streams.is_empty() || options.streams.contains(&line.stream));
+        if self.lies {
+            return Ok(stream::iter(past.into_iter().cycle().map(Ok)).boxed());
+        }
         let skip = past
             .len()
             .saturating_sub(options.lines.unwrap_or(usize::MAX));
@@ -401,6 +407,33 @@ async fn the_connection_to_a_job_ends_when_its_host_is_lost() {
     assert!(read.is_err(), "the host has time to return: {read:?}");
     let read = tokio::time::timeout(minute / 3, attached.read(&mut [0])).await;
     assert_eq!(read.expect("the connection ends").unwrap(), 0);
+}
+
+#[tokio::test]
+async fn a_host_that_lies_is_not_believed() {
+    let mut world = World::with_hosts(2).await;
+    let _controller = world.controller();
+    let streams = Arc::new(FakeStreams {
+        lies: true,
+        ..FakeStreams::new()
+    });
+    let platform = world.platform_with(Arc::<FakeStreams>::clone(&streams));
+    let client = world.client_of(platform).await;
+    let app = client.create_app(&App::named("blog")).await.unwrap();
+    let release = release_of(&app, "ok");
+    let release = client.create_release(&release).await.unwrap();
+    client.scale(&scale_to(&release, 2)).await.unwrap();
+    world.until_up(&release, "web", 2).await;
+    let jobs = client.jobs("blog").await.unwrap();
+    streams.write(&jobs[0].uuid, 1_000, "stdout", "again");
+    let query = LogQuery {
+        lines: Some(2),
+        ..LogQuery::default()
+    };
+    let lines = client.log("blog", &query).await.unwrap();
+    let lines: Vec<_> = lines.map(|line| line.unwrap().msg).collect().await;
+    assert_eq!(lines[..2], ["again", "again"]);
+    assert!(lines[2].starts_with("the log is incomplete"), "{lines:?}");
 }
 
 #[tokio::test(start_paused = true)]

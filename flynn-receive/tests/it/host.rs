@@ -296,7 +296,9 @@ impl JobStreams for MiniHost {
         options: &LogOptions,
     ) -> flynn_controller::Result<BoxStream<'static, flynn_controller::Result<OutputLine>>> {
         if !options.follow {
-            let lines = self.known(job)?.log.lock().clone();
+            let mut lines = self.known(job)?.log.lock().clone();
+            let most = options.lines.unwrap_or(usize::MAX);
+            lines.drain(..lines.len().saturating_sub(most));
             return Ok(futures::stream::iter(lines).map(Ok).boxed());
         }
         let known = self.arrived(job).await;

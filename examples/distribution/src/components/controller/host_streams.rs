@@ -202,10 +202,13 @@ fn output_line(entry: LogEntry) -> Result<OutputLine> {
         LogStream::Stderr => "stderr",
         _ => "init",
     };
+    let mut msg = entry.msg;
+    msg.truncate(msg.floor_char_boundary(MAX_LINE_BYTES));
+    msg.shrink_to_fit();
     Ok(OutputLine {
         time,
         stream: stream.to_owned(),
-        msg: entry.msg,
+        msg,
     })
 }
 
@@ -213,5 +216,25 @@ fn unavailable(host: &Host) -> impl Fn(flynn_host::Error) -> Error + Send + 'sta
     let host = host.id.clone();
     move |error| Error::Unavailable {
         why: format!("host {host}: {error}"),
+    }
+}
+
+/// Where a line of a log is cut. An honest host splits lines at 10,000 bytes, and bytes that are not UTF-8 become three each.
+const MAX_LINE_BYTES: usize = 32 << 10;
+
+#[cfg(test)]
+mod tests {
+    use super::{LogEntry, LogStream, MAX_LINE_BYTES, output_line};
+
+    #[test]
+    fn only_a_line_that_no_honest_host_sends_is_cut() {
+        for (sent, kept) in [(10_000, 10_000), (100_000, MAX_LINE_BYTES / 3)] {
+            let entry = LogEntry {
+                time: "2026-01-01T00:00:00Z".to_owned(),
+                stream: LogStream::Stdout,
+                msg: "\u{fffd}".repeat(sent),
+            };
+            assert_eq!(output_line(entry).unwrap().msg.chars().count(), kept);
+        }
     }
 }

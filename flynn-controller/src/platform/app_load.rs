@@ -48,8 +48,10 @@ impl Platform {
             if let Some(load) = loads.get_mut(&job.app) {
                 load.jobs += 1;
                 if let Some(usage) = job.usage {
-                    *load.cpu_millis.get_or_insert(0) += usage.cpu_millis;
-                    *load.memory_bytes.get_or_insert(0) += usage.memory_bytes;
+                    // A worker may report any number.
+                    let add = |sum: Option<u64>, more: u64| sum.unwrap_or(0).saturating_add(more);
+                    load.cpu_millis = Some(add(load.cpu_millis, usage.cpu_millis));
+                    load.memory_bytes = Some(add(load.memory_bytes, usage.memory_bytes));
                 }
             }
         }

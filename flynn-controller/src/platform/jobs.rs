@@ -96,16 +96,17 @@ impl Platform {
         };
         let asked = state.hosts().filter(has_jobs).map(|host| async {
             let usages = timeout(USAGE_DEADLINE, streams.usage(&host.host));
-            usages.await.ok()?.ok()
+            Some((host.host.id.as_str(), usages.await.ok()?.ok()?))
         });
         let mut usages: BTreeMap<_, _> = futures::future::join_all(asked)
             .await
             .into_iter()
             .flatten()
-            .flatten()
             .collect();
         for job in jobs {
-            job.usage = usages.remove(&job.id);
+            // Only the job's own host is believed: a worker may name any job.
+            let of_host = usages.get_mut(job.host_id.as_str());
+            job.usage = of_host.and_then(|it| it.remove(&job.id));
         }
     }
 

@@ -41,7 +41,7 @@ pub(crate) struct FakeStreams {
     refuses: bool,
     /// The host accepts who wants to attach or to read a log, and says nothing more.
     is_silent: bool,
-    /// The hosts repeat logs without end.
+    /// The hosts repeat logs without end, and tell the usage of each other's jobs.
     lies: bool,
     /// The volumes that were made, as `host/name`.
     pub(crate) made: Mutex<Vec<String>>,
@@ -159,7 +159,12 @@ impl JobStreams for FakeStreams {
             return std::future::pending().await;
         }
         let jobs = self.lines.lock();
-        let jobs = jobs.keys().map(|job| (format!("{}-{job}", host.id), USAGE));
+        let id = match host.id.as_str() {
+            "host0" if self.lies => "host1",
+            "host1" if self.lies => "host0",
+            own => own,
+        };
+        let jobs = jobs.keys().map(|job| (format!("{id}-{job}"), USAGE));
         Ok(jobs.collect())
     }
 
@@ -434,6 +439,8 @@ async fn a_host_that_lies_is_not_believed() {
     let lines: Vec<_> = lines.map(|line| line.unwrap().msg).collect().await;
     assert_eq!(lines[..2], ["again", "again"]);
     assert!(lines[2].starts_with("the log is incomplete"), "{lines:?}");
+    let jobs = client.jobs_with_usage("blog").await.unwrap();
+    assert!(jobs.iter().all(|job| job.usage.is_none()), "{jobs:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -329,13 +329,14 @@ async fn write<W: Write + Send>(
             ));
             continue;
         }
-        let host = client(operator, &state, id)?;
         let failed = || format!("volume {} on {id}", volume.path);
         let content = async {
-            match host.has_volume(&volume.app, &volume.id).await? {
-                true => host.read_volume(&volume.app, &volume.id).await.map(Some),
-                false => Ok(None),
-            }
+            // A worker writes its own record, and may leave its URL out.
+            let host = client(operator, &state, id)?;
+            anyhow::Ok(match host.has_volume(&volume.app, &volume.id).await? {
+                true => Some(host.read_volume(&volume.app, &volume.id).await?),
+                false => None,
+            })
         };
         let content = match content.await {
             Ok(Some(content)) => content,

@@ -282,7 +282,8 @@ impl Settings {
         shared_domain: Option<&str>,
         console: &Console,
     ) -> Result<()> {
-        let scaled = self.scale_new_types(controller, app, release).await;
+        let scaled = self.scale_new_types(controller, app, release, console);
+        let scaled = scaled.await;
         let routes = self.add_routes(controller, app, shared_domain, console);
         let routes = routes.await;
         // One failure does not keep the rest from being applied.
@@ -401,6 +402,7 @@ impl Settings {
         controller: &Client,
         app: &App,
         release: &Release,
+        console: &Console,
     ) -> Result<()> {
         if self.scale.is_empty() {
             return Ok(());
@@ -412,8 +414,18 @@ impl Settings {
         let mut new = self.scale.clone();
         new.retain(|name, _| !formation.iter().any(|it| it.processes.contains_key(name)));
         if !new.is_empty() {
-            let request = ScaleRequest::to(&app.id, &release.id, new);
-            controller.scale(&request).await.map_err(failed("scale"))?;
+            // Nothing would stop the jobs of a release that was replaced meanwhile.
+            let request = ScaleRequest::to(&app.id, &release.id, new).while_current();
+            let scaled = controller.scale(&request).await;
+            if scaled.as_ref().is_err_and(ClientError::is_conflict) {
+                let line = format!(
+                    "-----> Another deployment has followed, so [scale] of flynn.toml is not applied: check the counts with `flynn -a {} scale`",
+                    app.name
+                );
+                console.line(line).await;
+            } else {
+                scaled.map_err(failed("scale"))?;
+            }
         }
         Ok(())
     }

@@ -267,7 +267,7 @@ impl Pipeline {
             }
         };
         let databases = self.databases(turn, &settings, console).await?;
-        let next = |app: &App, current: Option<&Release>, artifact: &str| {
+        let next = |app: &App, current: Option<&Release>, artifact: &str, known: &[Resource]| {
             let name = app.first_name();
             let mut release = match &built {
                 Product::Slug(slug) => next_release(&app.id, name, current, slug, artifact),
@@ -291,8 +291,10 @@ impl Pipeline {
                 release.processes.insert(name.clone(), kept);
             }
             settings.change(&mut release, is_trusted)?;
-            for database in &databases {
-                database.add_to(&mut release.env);
+            for chosen in &databases {
+                if let Some(database) = known.iter().find(|it| it.id == chosen.id) {
+                    database.add_to(&mut release.env);
+                }
             }
             Ok(release)
         };
@@ -373,7 +375,7 @@ impl Pipeline {
         console: &Console,
         over: &CancellationToken,
     ) -> Result<()> {
-        let next = |app: &App, current: Option<&Release>, artifact: &str| {
+        let next = |app: &App, current: Option<&Release>, artifact: &str, _: &[Resource]| {
             let name = app.first_name();
             Ok(next_image_release(&app.id, name, current, image, artifact))
         };
@@ -456,7 +458,13 @@ impl Pipeline {
                 .create_artifact(&artifact)
                 .await
                 .map_err(|e| Error::upstream("the controller did not store the artifact", e))?;
-            let mut release = next(&app, current.as_ref(), &artifact.id)?;
+            // A database may have got another password during the wait.
+            let mut databases = Vec::new();
+            if !settings.database.is_empty() {
+                let failed = |e| Error::upstream("the app's databases could not be looked up", e);
+                databases = controller.resources(&app.id).await.map_err(failed)?;
+            }
+            let mut release = next(&app, current.as_ref(), &artifact.id, &databases)?;
             raise_start_timeouts(&mut release, &app);
             let release = controller.create_release(&release).await;
             let release =
@@ -562,8 +570,9 @@ fn choose_database<'r>(databases: &[&'r Resource], release: &Release) -> Option<
         .min_by_key(|it| (!it.is_used_by(release), it.created_at))
 }
 
-/// Makes the release of an artifact, by its id, after an app's current one.
-type Next<'a> = dyn Fn(&App, Option<&Release>, &str) -> Result<Release> + Send + Sync + 'a;
+/// Makes the release of an artifact, by its id, after an app's current one, with the app's databases as they are now.
+type Next<'a> =
+    dyn Fn(&App, Option<&Release>, &str, &[Resource]) -> Result<Release> + Send + Sync + 'a;
 
 /// The usual name of a Dockerfile.
 const DOCKERFILE: &str = "Dockerfile";

@@ -219,13 +219,14 @@ impl Pipeline {
             .line(format!("-----> Building {}...", app.name))
             .await;
         let (dir, settings) = Settings::of(source, app)?;
-        if settings.dockerfile.is_none() && dir.join(DOCKERFILE).exists() {
+        // A pushed link is not followed: that would tell which files this machine has.
+        if settings.dockerfile.is_none() && dir.join(DOCKERFILE).symlink_metadata().is_ok() {
             let line = format!(
                 "       Its {DOCKERFILE} is not used: `dockerfile = \"{DOCKERFILE}\"` in flynn.toml builds with it"
             );
             console.line(line).await;
         }
-        if dir != source && source.join(submodules::COMMITS).exists() {
+        if dir != source && source.join(submodules::COMMITS).symlink_metadata().is_ok() {
             let why = "flynn.toml names a directory";
             console
                 .line(format!(" !     Submodules are not fetched: {why}"))

@@ -155,6 +155,14 @@ async fn whoever_may_only_push_raises_no_limit_that_protects_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pushed_link_does_not_tell_whether_its_target_exists() {
+    let tiny = Tiny::new().await;
+    std::os::unix::fs::symlink("/no/such/file", tiny.checkout.dir.join("Dockerfile")).unwrap();
+    let said = tiny.push_with(&[("Procfile", "\n")]).await;
+    said.shows("Its Dockerfile is not used");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_app_may_be_in_a_directory_of_its_repository() {
     let tiny = Tiny::new().await;
     fs::create_dir_all(tiny.checkout.dir.join("apps")).unwrap();

@@ -76,8 +76,7 @@ pub(super) async fn deploy(
     let answer = receiver.bytes(Method::POST, &path, headers, body);
     let answer = Body::new(answer.await?.into_body()).into_data_stream();
     let mut answer = StreamReader::new(answer.map_err(io::Error::other));
-    let broken =
-        "the connection broke, and the build was stopped with it; what ran before runs still";
+    let broken = "the connection broke, which stops a build, but a deployment may go on: `flynn deployment` shows whether it did";
     loop {
         match attach::read(&mut answer).await.context(broken)? {
             Some(FromJob::Stdout(bytes) | FromJob::Stderr(bytes)) => {

@@ -271,7 +271,7 @@ async fn why_no_platform(operator: &Operator) -> Result<Option<&'static str>> {
     let restoring = Key::parse(RESTORING)?;
     if operator.backend().get(&restoring).await?.is_some() {
         return Ok(Some(
-            "a restore has not finished: repeat `flynn-host restore`",
+            "a restore has not finished: repeat `flynn-host restore`, which replaces all that runs here",
         ));
     }
     let apps = bootstrap::platform(operator).apps().await?;

@@ -7,10 +7,12 @@ mod gzip;
 mod ignore;
 
 use std::{
+    ffi::OsString,
     fs,
     io::{self, BufWriter, Read, Write},
     os::unix::fs::PermissionsExt,
-    path::{Path, PathBuf},
+    path::Path,
+    rc::Rc,
 };
 
 use flynn_host::image::{self, UnpackLimits, unpack_source};
@@ -121,7 +123,8 @@ fn add_tree<W: Write>(
     mtime: u64,
 ) -> io::Result<()> {
     let mut pending = children(root, Path::new(""))?;
-    while let Some((path, kind)) = pending.pop() {
+    while let Some(Child { dir, name, kind }) = pending.pop() {
+        let path = dir.join(name);
         if ignore.leaves_out(&path, kind.is_dir()) {
             continue;
         }
@@ -154,14 +157,27 @@ fn add_tree<W: Write>(
     Ok(())
 }
 
+/// An entry that waits to be packed.
+struct Child {
+    /// Siblings share this path, which may be long.
+    dir: Rc<Path>,
+    name: OsString,
+    kind: fs::FileType,
+}
+
 /// The entries of the directory `dir` below `root`, the first name last.
-fn children(root: &Path, dir: &Path) -> io::Result<Vec<(PathBuf, fs::FileType)>> {
+fn children(root: &Path, dir: &Path) -> io::Result<Vec<Child>> {
+    let shared: Rc<Path> = Rc::from(dir);
     let mut children = Vec::new();
     for entry in fs::read_dir(root.join(dir))? {
         let entry = entry?;
-        children.push((dir.join(entry.file_name()), entry.file_type()?));
+        children.push(Child {
+            dir: Rc::clone(&shared),
+            name: entry.file_name(),
+            kind: entry.file_type()?,
+        });
     }
-    children.sort_by(|a, b| b.0.cmp(&a.0));
+    children.sort_by(|a, b| b.name.cmp(&a.name));
     Ok(children)
 }
 

@@ -5,7 +5,6 @@ use std::{
     os::fd::{AsFd, AsRawFd, OwnedFd},
     os::unix::ffi::OsStrExt,
     path::Path,
-    path::PathBuf,
     rc::Rc,
     time::Duration,
 };
@@ -84,9 +83,11 @@ pub(crate) fn give(dir: &Path, user: u32) -> std::io::Result<()> {
     }
     let (owner, group) = (Some(Uid::from_raw(user)), Some(Gid::from_raw(user)));
     let inside = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
-    let mut dirs = vec![PathBuf::from(".")];
-    while let Some(path) = dirs.pop() {
-        let dir = openat2(&top, &path, flags, Mode::empty(), inside)?;
+    // Siblings share their parent's path, which may be long.
+    let mut dirs = vec![(Rc::from(Path::new("")), OsStr::new(".").to_owned())];
+    while let Some((parent, name)) = dirs.pop() {
+        let path: Rc<Path> = Path::join(&parent, name).into();
+        let dir = openat2(&top, &*path, flags, Mode::empty(), inside)?;
         for entry in Dir::read_from(&dir)? {
             let entry = entry?;
             let name = entry.file_name();
@@ -96,7 +97,8 @@ pub(crate) fn give(dir: &Path, user: u32) -> std::io::Result<()> {
             let file = statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
             let is_dir = FileType::from_raw_mode(file.st_mode).is_dir();
             if is_dir {
-                dirs.push(path.join(OsStr::from_bytes(name.to_bytes())));
+                let name = OsStr::from_bytes(name.to_bytes());
+                dirs.push((Rc::clone(&path), name.to_owned()));
             }
             let is_own = [former, user].contains(&file.st_uid) || Image::has_user(file.st_uid);
             if is_dir || is_own || file.st_nlink == 1 {

@@ -1,8 +1,10 @@
 //! Measures the disk usage of jobs by scanning their files.
 
 use std::{
-    collections::{HashMap, HashSet, VecDeque},
+    collections::{HashMap, HashSet},
+    ffi::OsString,
     fs::{self, Metadata},
+    iter::successors,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
@@ -81,9 +83,13 @@ fn below(dir: &Path, since_ms: u64, max_files: usize, unit: Unit) -> u64 {
     let (mut bytes, mut files) = (0, 0);
     let mut linked = HashSet::new();
     // Breadth first, so that a quick scan sees the large files near the top.
-    let mut dirs = VecDeque::from([dir.to_owned()]);
-    while let Some(dir) = dirs.pop_front() {
-        let entries = match fs::read_dir(&dir) {
+    // Only names are kept: a job can make a long path for each directory, and for each parent too.
+    let mut dirs = vec![(None, dir.as_os_str().to_owned())];
+    let mut next = 0;
+    while next < dirs.len() {
+        let index = next;
+        next += 1;
+        let entries = match fs::read_dir(path_of(&dirs, index)) {
             Ok(entries) => entries,
             Err(e) if e.raw_os_error() == Some(Errno::NAMETOOLONG.raw_os_error()) => {
                 bytes += HIDDEN_BYTES;
@@ -107,7 +113,7 @@ fn below(dir: &Path, since_ms: u64, max_files: usize, unit: Unit) -> u64 {
                 continue;
             }
             if file.is_dir() {
-                dirs.push_back(entry.path());
+                dirs.push((Some(index), entry.file_name()));
             }
             let is_first = file.is_dir() || file.nlink() == 1 || linked.insert(file.ino());
             if is_first && changed_ms(&file) >= since_ms {
@@ -116,6 +122,13 @@ fn below(dir: &Path, since_ms: u64, max_files: usize, unit: Unit) -> u64 {
         }
     }
     bytes
+}
+
+/// The path of the directory at `index`. Each of `dirs` is the index of its parent, and its name.
+fn path_of(dirs: &[(Option<usize>, OsString)], index: usize) -> PathBuf {
+    let upwards = successors(Some(index), |&at| dirs[at].0);
+    let names: Vec<&OsString> = upwards.map(|at| &dirs[at].1).collect();
+    names.iter().rev().collect()
 }
 
 /// The size of deleted files that are still open or mapped, by job.

@@ -417,7 +417,8 @@ impl Settings {
             // Nothing would stop the jobs of a release that was replaced meanwhile.
             let request = ScaleRequest::to(&app.id, &release.id, new).while_current();
             let scaled = controller.scale(&request).await;
-            if scaled.as_ref().is_err_and(ClientError::is_conflict) {
+            let is_replaced = |error: &ClientError| error.is_conflict() && !error.is_transient();
+            if scaled.as_ref().is_err_and(is_replaced) {
                 let line = format!(
                     "-----> Another deployment has followed, so [scale] of flynn.toml is not applied: check the counts with `flynn -a {} scale`",
                     app.name

@@ -114,7 +114,7 @@ impl Platform {
     }
 }
 
-/// Keeps all paths of a domain with one app: clients send their keys and cookies to each. The store refuses a duplicate.
+/// Keeps all paths of a domain with one app: clients send their keys and cookies to each.
 pub(super) fn check_domain_owner(route: &Route, present: &[Route]) -> Result<()> {
     let Some(rule) = route.rule.as_http() else {
         return Ok(());
@@ -126,9 +126,13 @@ pub(super) fn check_domain_owner(route: &Route, present: &[Route]) -> Result<()>
                 .as_http()
                 .is_some_and(|it| it.domain == rule.domain)
     };
-    let is_duplicate = present.iter().any(|it| it.rule.collides(&route.rule));
-    if is_duplicate || !present.iter().any(is_foreign) {
+    if !present.iter().any(is_foreign) {
         return Ok(());
+    }
+    // The store would not refuse it if the other app removed that route meanwhile.
+    if let Some(other) = present.iter().find(|it| it.rule.collides(&route.rule)) {
+        let route = Box::new(other.clone());
+        return Err(Error::DuplicateRoute { route });
     }
     Err(Error::refused(format!(
         "Invalid route: {} belongs to another app: add the route to that one",
@@ -171,4 +175,18 @@ fn covers(domain: &Domain, other: &Domain) -> bool {
             let below = other.as_str().strip_suffix(name);
             name.is_empty() || below.is_some_and(|rest| rest.ends_with('.'))
         })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_duplicate_of_another_apps_route_is_refused_before_the_store_is_asked() {
+        let of = |app: &str| {
+            Route::http("shop.com".parse().unwrap(), "web".parse().unwrap()).with_parent_ref(app)
+        };
+        let refused = check_domain_owner(&of("thief"), &[of("shop")]);
+        assert!(matches!(refused, Err(Error::DuplicateRoute { .. })));
+    }
 }

@@ -103,13 +103,16 @@ impl Platform {
     }
 
     async fn create_exact_route(&self, app: &App, new: &NewRoute) -> Result<Route> {
-        let route = self.new_route(app, new).await?;
-        // The store would report a race, and clients would try again.
-        if !new.id.is_empty() && self.store.routes().get(&route.id).await?.is_some() {
-            let what = format!("a route with the id {}", route.id);
-            return Err(Error::Exists { what });
-        }
-        match self.write_route(&app.id, route, Condition::Absent).await {
+        let create = async {
+            let route = self.new_route(app, new).await?;
+            // The store would report a race, and clients would try again.
+            if !new.id.is_empty() && self.store.routes().get(&route.id).await?.is_some() {
+                let what = format!("a route with the id {}", route.id);
+                return Err(Error::Exists { what });
+            }
+            self.write_route(&app.id, route, Condition::Absent).await
+        };
+        match create.await {
             Err(Error::DuplicateRoute { route })
                 if self.roles().await?.of(app_of(&route)).is_none() =>
             {

@@ -27,6 +27,8 @@ use tokio::{
 
 pub use builder::{HostBuilder, detect_capacity};
 pub use callers::Callers;
+#[cfg(feature = "blob")]
+pub(crate) use disk::check_ample_room;
 pub use disk::check_room;
 pub use draining::Drain;
 pub use handle::{AttachRequest, AttachSession, HostHandle, JobView, Jobs};

@@ -26,7 +26,7 @@ use super::{
     ListOptions, MAX_BLOB_BYTES, Page, PutOptions, Result, Version, chunks,
     copy::{self, copy_newer},
 };
-use crate::host::check_room;
+use crate::host::{check_ample_room, check_room};
 
 /// Room on the disk is checked whenever so much of a blob has arrived. A smaller one may pass through the disk's reserve on its way to
 /// a bucket: sending a database's log there frees the disk.
@@ -311,6 +311,11 @@ impl BlobStore for FsBlobStore {
         body: BlobStream,
         options: PutOptions,
     ) -> Result<BlobInfo> {
+        // While a database's backups fail, nothing prunes its log, which would fill the disks of all servers at once.
+        if name.as_str().starts_with("databases/") && name.as_str().contains("/log/") {
+            check_ample_room(&self.inner.incoming)
+                .map_err(Error::storage(format!("store blob {name}")))?;
+        }
         self.check_room(name, options.size.unwrap_or(0).min(UNCHECKED_BYTES))?;
         let (staged, info) = self.receive(name, body, &options).await?;
         self.check_room(name, 0)?;

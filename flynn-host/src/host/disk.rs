@@ -304,6 +304,16 @@ pub fn check_room(path: &Path, bytes: u64) -> io::Result<()> {
     Ok(())
 }
 
+/// Checks that 3 GiB of the disk of `path` are free, or a tenth of a small disk: enough to keep the host well away from its reserve.
+#[cfg(feature = "blob")]
+pub(crate) fn check_ample_room(path: &Path) -> io::Result<()> {
+    let disk = statvfs(path)?;
+    match disk.f_bavail * disk.f_frsize < (disk.f_blocks * disk.f_frsize / 10).min(3 << 30) {
+        true => Err(io::ErrorKind::StorageFull.into()),
+        false => Ok(()),
+    }
+}
+
 impl super::HostHandle {
     /// How full the disk of the data directory is, as `df` counts: by bytes or by inodes, whichever is more.
     pub async fn disk_used_percent(&self) -> Option<u64> {

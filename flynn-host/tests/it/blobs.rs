@@ -540,6 +540,22 @@ async fn a_full_copy_learns_of_deletions_behind_blobs_that_it_has_no_room_for() 
 }
 
 #[tokio::test]
+async fn the_log_of_a_database_leaves_room_for_other_blobs() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some(_disk) = crate::fixture::SmallDisk::mount(dir.path(), "4m") else {
+        return;
+    };
+    let store = FsBlobStore::open(dir.path()).await.unwrap();
+    let put = async |blob: &str, bytes: usize| {
+        let body = body_of(vec![0; bytes]);
+        store.put(&name(blob), body, PutOptions::new()).await
+    };
+    put("databases/postgres/log/1/a", 3800 << 10).await.unwrap();
+    put("databases/postgres/log/1/b", 1).await.unwrap_err();
+    put("slugs/a", 1).await.unwrap();
+}
+
+#[tokio::test]
 async fn tags_and_tombstones_are_copied_before_images() {
     let ((from, _from), (to, _to)) = (disk().await, disk().await);
     for number in 0..8 {

@@ -229,6 +229,9 @@ impl BlobStore for ReplicatedBlobStore {
     }
 
     /// Fetches the blob from a peer first, if it is absent or damaged here.
+    ///
+    /// Fails with [`Error::Unavailable`] if a peer has the blob but cannot send it, or if a majority of the replicas does not answer:
+    /// a put may have reached only those.
     async fn get(&self, name: &BlobName) -> Result<Blob> {
         let missing = match self.local.verify(name).await {
             Ok(_) => return self.local.get(name).await,
@@ -252,16 +255,20 @@ impl BlobStore for ReplicatedBlobStore {
                 (peer, head)
             });
         }
+        let live = heads.len() + 1;
+        let (mut silent, mut is_held) = (0, false);
         while let Some((peer, head)) = heads.next().await {
             let Ok(head) = head else {
                 debug!(peer = peer.id, "no answer in time");
+                silent += 1;
                 continue;
             };
             match head {
                 Ok(theirs) if deleted.is_none_or(|version| theirs.version > version) => {}
-                Ok(_) => continue,
+                Ok(_) | Err(Error::NotFound { .. }) => continue,
                 Err(error) => {
-                    debug!(peer = peer.id, %error, "no copy here");
+                    debug!(peer = peer.id, %error, "no usable answer");
+                    silent += 1;
                     continue;
                 }
             }
@@ -274,8 +281,19 @@ impl BlobStore for ReplicatedBlobStore {
                     warn!(%error, "cannot keep a copy; passing the peer's on");
                     return peer.store.get(name).await;
                 }
-                Err(error) => debug!(peer = peer.id, %error, "its copy is no good"),
+                Err(error) => {
+                    debug!(peer = peer.id, %error, "its copy is no good");
+                    is_held |= !matches!(error, Error::NotFound { .. });
+                }
             }
+        }
+        if matches!(missing, Error::NotFound { .. }) && (is_held || silent > live / 2) {
+            return Err(Error::Unavailable {
+                what: "blob store",
+                why: format!(
+                    "no replica that may have blob {name} sends it; check the hosts and try again"
+                ),
+            });
         }
         Err(missing)
     }

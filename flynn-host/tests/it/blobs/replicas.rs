@@ -364,6 +364,26 @@ async fn a_frozen_replica_holds_up_no_get_of_a_blob_that_another_has() {
     assert_eq!(got.unwrap(), "x");
 }
 
+#[tokio::test]
+async fn a_blob_counts_as_absent_unless_a_majority_is_silent() {
+    let (local, _dir) = disk().await;
+    let (frozen, _listener) = frozen_peer().await;
+    for (peers, is_absent) in [
+        (vec![frozen.clone()], true),
+        (vec![frozen.clone(), frozen], false),
+    ] {
+        let store = ReplicatedBlobStore::new(local.clone(), Arc::new(StaticPeers(peers)))
+            .with_put_deadline(Duration::from_millis(50));
+        let error = store.head(&name("a")).await.unwrap_err();
+        assert_eq!(
+            matches!(error, Error::NotFound { .. }),
+            is_absent,
+            "{error}"
+        );
+        assert_eq!(error.is_transient(), !is_absent, "{error}");
+    }
+}
+
 /// Peers that are live only when they are first asked for.
 #[derive(Debug)]
 struct LeavingPeers(Mutex<Vec<Peer>>);

@@ -261,6 +261,11 @@ impl Store {
         self.list(&prefix("keys")?).await.map(values)
     }
 
+    /// Is a backup being restored, or was its restore interrupted? Then records may be missing that name other records.
+    pub(crate) async fn is_restoring(&self) -> Result<bool> {
+        Ok(self.backend.get(&key("restoring")?).await?.is_some())
+    }
+
     /// The services that are registered in the same backend.
     pub(crate) fn registry(&self) -> flynn_discovery::Registry {
         flynn_discovery::Registry::new(Arc::clone(&self.backend))

@@ -74,6 +74,10 @@ impl Platform {
             // The unreadable release may name any artifact.
             return Ok(());
         }
+        if self.store.is_restoring().await? {
+            // A restore writes an artifact before its releases.
+            return Ok(());
+        }
         let releases = catalog.releases.values();
         let named: BTreeSet<&String> = releases.flat_map(|it| &it.artifacts).collect();
         for artifact in catalog.artifacts.values() {

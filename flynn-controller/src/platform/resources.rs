@@ -420,6 +420,10 @@ impl Platform {
     ///
     /// When the store cannot be read. A provider that fails is logged.
     pub async fn purge_resources(&self, now: Time) -> Result<()> {
+        if self.store.is_restoring().await? {
+            // The release that still uses a database may not be written yet.
+            return Ok(());
+        }
         let is_due = |resource: &Resource| {
             let is_unfinished = resource.external_id.is_empty();
             let begun = resource.created_at.filter(|_| is_unfinished);

@@ -15,7 +15,7 @@ use flynn_controller::{
     },
     store::{MAX_FINISHED_JOBS, NewEvent},
 };
-use flynn_discovery::backend::MemoryBackend;
+use flynn_discovery::backend::{Condition, Key, MemoryBackend};
 use flynn_router::Split;
 use futures::StreamExt as _;
 use tokio::time::{sleep, timeout};
@@ -200,6 +200,25 @@ async fn artifacts_go_when_no_release_has_named_them_for_a_day() {
     assert_eq!(world.platform.artifacts().await.unwrap(), [needed]);
     let again = world.platform.create_artifact(artifact(&idle.uri)).await;
     assert_ne!(again.unwrap().id, idle.id);
+}
+
+#[tokio::test]
+async fn no_artifact_is_deleted_during_a_restore() {
+    let world = World::with_hosts(0).await;
+    let artifact = Artifact {
+        kind: Artifact::SLUG.to_owned(),
+        uri: "blob:a".to_owned(),
+        ..Artifact::default()
+    };
+    let artifact = world.platform.create_artifact(artifact).await.unwrap();
+    let key = Key::parse("controller/restoring").unwrap();
+    let put = world.backend.put(&key, "".into(), Condition::Any);
+    put.await.unwrap();
+    let catalog = world.store().watch().next().await.unwrap().unwrap();
+    let later = Time::from_millis(Time::now().as_millis() + 25 * 3_600_000);
+    let purged = world.platform.purge_artifacts(&catalog, later);
+    purged.await.unwrap();
+    assert_eq!(world.platform.artifacts().await.unwrap(), [artifact]);
 }
 
 /// They would be announced again, with other names.

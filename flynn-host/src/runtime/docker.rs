@@ -41,10 +41,10 @@ use flynn_sched::JobId;
 use futures::StreamExt;
 use sha2::{Digest, Sha256};
 
-use self::client::{Contained, Described, LIMITER};
+use self::client::{Contained, Described, LIMITER, init_pid};
 use super::{
-    AttachOptions, Attachment, Container, ContainerRuntime, ContainerSpec, ExitStatus, Process,
-    Signal, Started, Usage,
+    AttachOptions, Attachment, Container, ContainerRuntime, ContainerSpec, ContainerState,
+    ExitStatus, Process, Signal, Started, Usage,
     oci::{self, Bundle, INIT, Stack},
     process::{ProcessRuntime, usage},
 };
@@ -120,6 +120,12 @@ impl DockerRuntime {
     /// The name of a job's container.
     fn container(&self, id: &JobId) -> String {
         oci::unique_name(&self.shims.job_dir(id))
+    }
+
+    /// Puts the container's first process in the place of the shim's child. The disk guard finds a job's open files by this pid.
+    fn with_init(&self, id: &JobId, started: Started) -> Started {
+        let pid = init_pid(&self.shims.job_dir(id)).or(started.pid);
+        Started { pid, ..started }
     }
 
     /// Gives the job its files, and makes its container.
@@ -317,7 +323,7 @@ impl ContainerRuntime for DockerRuntime {
             // It may be the engine that is missing, not the command.
             self.engine().await?;
         }
-        started
+        Ok(self.with_init(id, started?))
     }
 
     async fn attach(&self, id: &JobId, options: AttachOptions) -> Result<Attachment> {
@@ -379,7 +385,13 @@ impl ContainerRuntime for DockerRuntime {
                 tracing::warn!(%error, "could not look for containers that are left over");
             }
         });
-        self.shims.list().await
+        let mut containers = self.shims.list().await?;
+        for container in &mut containers {
+            if let ContainerState::Running(started) = &mut container.state {
+                *started = self.with_init(&container.id, *started);
+            }
+        }
+        Ok(containers)
     }
 }
 

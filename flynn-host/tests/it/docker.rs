@@ -13,7 +13,7 @@ use std::{
 use flynn_host::{
     conformance::{self, Skip},
     host::Meter,
-    runtime::{ContainerRuntime, DockerRuntime, Signal},
+    runtime::{ContainerRuntime, ContainerState, DockerRuntime, Signal},
 };
 use flynn_sched::{ClusterState, JobSpec, JobStatus, Phase};
 use tokio::{
@@ -136,6 +136,26 @@ async fn a_container_of_the_docker_engine_resolves_its_own_name() {
         let cell = Cell::start_on(|dir| runtime(dir, &socket)).await;
         let job = cell.place(sh("getent hosts $(hostname); exec sleep 1000"));
         cell.until_logged(&job.await, "127.0.").await;
+        cell.end().await;
+    })
+    .await;
+}
+
+/// The disk guard looks for deleted files from this process on.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_container_of_the_docker_engine_is_listed_with_its_own_process() {
+    conformance::run(async { shared_engine() }, |socket| async move {
+        let cell = Cell::start_on(|dir| runtime(dir, &socket)).await;
+        let job = cell.place(sh("exec sleep 1000")).await;
+        cell.until_phase(&job, Phase::Up).await;
+        // As after a restart of the daemon.
+        let again = runtime(cell.dir.path(), &socket);
+        let listed = again.list().await.unwrap();
+        let ContainerState::Running(started) = listed[0].state else {
+            panic!("{listed:?}");
+        };
+        let limiter = format!("/proc/{}/root/.limit", started.pid.unwrap());
+        assert!(Path::new(&limiter).exists(), "it is outside the container");
         cell.end().await;
     })
     .await;

@@ -145,6 +145,13 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     })
 }
 
+/// The pid of the first process in the container of the job in `dir`, while that process lives.
+pub(super) fn init_pid(dir: &Path) -> Option<u32> {
+    let written = fs::read(dir.join(INIT_IDENTITY)).ok()?;
+    let init: Identity = serde_json::from_slice(&written).ok()?;
+    init.is_alive().then_some(init.pid)
+}
+
 /// Restricts this process to the ports at the start of `args`, and executes the command after them. Returns only on failure.
 fn limit(mut args: impl Iterator<Item = OsString>) -> io::Error {
     let ports = args.by_ref().map_while(|arg| arg.to_str()?.parse().ok());
@@ -215,12 +222,12 @@ async fn follow() -> io::Result<ExitCode> {
     started.await.map_err(io::Error::other)?;
     let followed = Followed::Container(name.clone());
     pass_signals(&engine, followed, terminal).await?;
+    let pid = state(&engine, name).await.ok().and_then(|state| state.pid);
+    let init = pid.and_then(|pid| Identity::of(u32::try_from(pid).ok()?).ok());
+    // Before our pid, which ends the start.
+    fs::write(INIT_IDENTITY, serde_json::to_vec(&init)?)?;
     fs::write(PID, std::process::id().to_string())?;
     let _input = pass_input(input, contained.has_stdin || terminal);
-    let process = match state(&engine, name).await {
-        Ok(state) => format!("/proc/{}", state.pid.unwrap_or_default()),
-        Err(_) => String::new(),
-    };
     let _ = pass_output(output, terminal).await;
     let mut failures = 0;
     let status = loop {
@@ -245,7 +252,9 @@ async fn follow() -> io::Result<ExitCode> {
                 continue;
             }
             Err(error) if status(&error) == Some(404) => break ExitStatus::lost(REMOVED),
-            Err(_) if failures >= MAX_FAILURES && !Path::new(&process).exists() => {
+            Err(_)
+                if failures >= MAX_FAILURES && !init.as_ref().is_some_and(Identity::is_alive) =>
+            {
                 break ExitStatus::lost(AWAY);
             }
             Err(_) => failures += 1,
@@ -514,6 +523,8 @@ const DELETE: &str = "delete";
 const FOLLOW: &str = "follow";
 const FOLLOW_OTHER: &str = "follow-other";
 const LIMIT: &str = "limit";
+/// The file in the job's directory that names the container's first process.
+const INIT_IDENTITY: &str = "init.json";
 /// Where containers see this program.
 pub(super) const LIMITER: &str = "/.limit";
 /// The prefix of a command's variables until the ports are restricted. Without it, `LD_PRELOAD` would run the job's code in this

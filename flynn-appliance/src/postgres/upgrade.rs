@@ -20,7 +20,7 @@ use super::{
 use crate::{
     Datastore as _, Error, Result, Stop,
     cluster::Writes,
-    server::{Runner, clear, file, remove},
+    server::{Runner, clear, file, free_bytes, remove},
 };
 
 impl Postgres {
@@ -29,7 +29,7 @@ impl Postgres {
         let addr = self.settings.addr.to_string();
         let server = Connection::open(&addr, &self.settings.secret, "postgres").await?;
         server.run("SET lock_timeout = '10s'").await?;
-        self.make_room(&server, UPGRADE).await?;
+        self.make_room_to_convert(&server).await?;
         check(&server, trusts_apps).await?;
         if let Some(archive) = &self.archive {
             // The old version's backups reach up to the upgrade.
@@ -79,6 +79,23 @@ impl Postgres {
         };
         new.stop(stop).await?;
         loaded
+    }
+
+    /// Clears the remains of an earlier upgrade, and checks that the disk has room for this one.
+    async fn make_room_to_convert(&self, server: &Connection) -> Result<()> {
+        let dir = &self.settings.dir;
+        clear(&dir.join(UPGRADE)).await?;
+        let needed: u64 = server.ask(NEEDED_BYTES).await?.parse().unwrap_or(u64::MAX);
+        let free = free_bytes(dir)?;
+        if free < needed {
+            return Err(Error::backup(format!(
+                "two copies of the databases and their write-ahead logs need {} MiB of free disk in {}, which has {} MiB: make room, and try again",
+                needed.div_ceil(1 << 20),
+                dir.display(),
+                free >> 20
+            )));
+        }
+        Ok(())
     }
 
     /// Exchanges the data with the converted copy in one step, so that a crash leaves one or the other.
@@ -295,6 +312,12 @@ const LOADING: &[(&str, &str)] = &[
     ("temp_file_limit", "-1"),
     ("wal_keep_size", "0"),
 ];
+
+/// The disk for an upgrade: the old data with their log, and the new data with the log of their load.
+const NEEDED_BYTES: &str = "
+    SELECT 2 * sum(pg_database_size(oid)) + (SELECT sum(size) FROM pg_ls_waldir())
+         + least(2 * sum(pg_database_size(oid)), pg_size_bytes(current_setting('max_wal_size')))
+    FROM pg_database";
 
 /// Small ones first, so that a failure comes early. The limit -2 marks a database whose drop was interrupted.
 const DATABASES: &str = "

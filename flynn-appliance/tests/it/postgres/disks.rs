@@ -67,6 +67,27 @@ async fn a_server_on_a_full_disk_forces_no_checkpoint_on_its_primary() {
     primary.stop(Stop::AtOnce).await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upgrade_is_refused_without_room_for_the_logs() {
+    let dir = directory();
+    let Some(disk) = SmallDisk::mount(dir.path().join("1"), "size=192m") else {
+        return;
+    };
+    let primary = alone(dir.path(), 148).await;
+    let all = connect(&primary).await;
+    let size = "SELECT sum(pg_database_size(oid))::bigint FROM pg_database";
+    let size: i64 = all.query_one(size, &[]).await.unwrap().get(0);
+    let left = 2 * usize::try_from(size).unwrap() + (8 << 20);
+    let room = rustix::fs::statvfs(&disk.0).unwrap();
+    let filler = usize::try_from(room.f_bavail * room.f_frsize).unwrap() - left;
+    fs::write(disk.0.join("filler"), vec![0; filler]).unwrap();
+
+    let error = primary.prepare_upgrade(false).await.unwrap_err();
+    assert!(error.to_string().contains("MiB of free disk"), "{error}");
+    all.batch_execute("SELECT 1").await.unwrap();
+    primary.stop(Stop::AtOnce).await.unwrap();
+}
+
 #[test]
 fn a_disk_without_inodes_is_full() {
     let dir = directory();

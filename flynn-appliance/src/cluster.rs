@@ -355,7 +355,9 @@ impl State {
         }
         let version = peers[&self.primary].newer_version;
         if peers.values().any(|peer| peer.newer_version != version) {
-            return Err("the hosts have different versions: install the new one on all");
+            return Err(
+                "the hosts have different versions, or a new member still makes its first copy: install the new version on all, or wait for that copy",
+            );
         }
         version.ok_or("no version is installed for which the data must be converted: install a newer one on all hosts")
     }

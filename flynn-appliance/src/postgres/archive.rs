@@ -231,7 +231,7 @@ fn needed_since(good: &[Good], now_ms: u64) -> Option<u64> {
     }
 }
 
-const SYSTEM: &str = "SELECT system_identifier FROM pg_control_system()";
+pub(super) const SYSTEM: &str = "SELECT system_identifier FROM pg_control_system()";
 /// The table whose rows are looked for.
 pub(super) const TRIALS: &str = "backup_trials";
 const RETRY: Duration = Duration::from_millis(200);

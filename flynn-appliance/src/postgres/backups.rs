@@ -271,7 +271,7 @@ impl Postgres {
     }
 
     /// The system identifier of our data, which is the first thing in this file in all versions.
-    fn system(&self) -> Result<String> {
+    pub(super) fn system(&self) -> Result<String> {
         let path = self.data().join("global/pg_control");
         let control = fs::read(&path).map_err(|source| file(&path, source))?;
         let id = control.first_chunk().copied().unwrap_or_default();

@@ -7,9 +7,12 @@ use tokio::{
     time::sleep,
 };
 
-use super::{IS_COPY, Postgres, SIZE, STANDBY, client::Connection, settings, versions};
+use super::{
+    IS_COPY, Postgres, SIZE, STANDBY, archive::SYSTEM, client::Connection, settings, versions,
+};
 use crate::{
     Datastore as _, Error, Result,
+    archive::now_ms,
     cluster::Peer,
     server::{RETRY, file, free_bytes, is_full, remove},
 };
@@ -37,6 +40,7 @@ impl Postgres {
         version: u32,
     ) -> Result<()> {
         let program = versions::program(version, "pg_basebackup")?;
+        self.keep_foreign_data(connection, version).await?;
         if self.has_data() {
             // The answer also shows that the primary, which has all acknowledged writes, is still there.
             let bytes: u64 = connection.ask(SIZE).await?.parse().unwrap_or_default();
@@ -63,6 +67,28 @@ impl Postgres {
         ];
         self.runner.run(&program, args).await?;
         self.replace_data(&new)
+    }
+
+    /// Renames data that are of another cluster than `primary`, which has this major version.
+    ///
+    /// They may be the only real data: after the loss of the store, an operator may have chosen an empty host.
+    async fn keep_foreign_data(&self, primary: &Connection, version: u32) -> Result<()> {
+        let Ok(own) = self.system() else {
+            return Ok(());
+        };
+        // An upgrade changes the system identifier, too. A restore from a backup keeps it.
+        let is_upgraded = self.version().is_some_and(|it| it < version);
+        if is_upgraded || own == primary.ask(SYSTEM).await? {
+            return Ok(());
+        }
+        let kept = self.settings.dir.join(format!("data.kept-{}", now_ms()));
+        fs::rename(self.data(), &kept).map_err(|source| file(&kept, source))?;
+        tracing::warn!(
+            path = %kept.display(),
+            "the primary has the data of another cluster, so this member's data were moved aside: delete them if the primary has the right ones"
+        );
+        // This removes their spooled log.
+        self.remove_data()
     }
 
     /// Runs `pg_rewind`: discards writes that `primary` lacks, and copies its changes.

@@ -516,6 +516,27 @@ async fn a_private_copy_lets_apps_in_only_when_it_leads() {
     copy.stop(Stop::AtOnce).await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_data_of_another_cluster_are_kept_aside_once() {
+    let dir = directory();
+    let primary = alone(dir.path(), 149).await;
+    let home = dir.path().join("2");
+    let other = Postgres::new(&home, address(149, 2), Secret::new(SECRET)).unwrap();
+    other.create().await.unwrap();
+    fs::write(home.join("data/mark"), "").unwrap();
+    for anew in [false, true] {
+        other.copy(&peer(&primary), anew).await.unwrap();
+    }
+    let entries = fs::read_dir(&home).unwrap().flatten();
+    let kept: Vec<_> = entries
+        .filter(|it| it.file_name().to_string_lossy().starts_with("data.kept-"))
+        .collect();
+    assert_eq!(kept.len(), 1);
+    assert!(kept[0].path().join("mark").exists());
+    assert!(other.has_data() && !home.join("data/mark").exists());
+    primary.stop(Stop::AtOnce).await.unwrap();
+}
+
 /// A primary without a member or copies, which has the database `shop`.
 async fn alone(dir: &Path, test: u8) -> Postgres {
     let server = Postgres::new(dir.join("1"), address(test, 1), Secret::new(SECRET)).unwrap();

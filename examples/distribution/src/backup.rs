@@ -16,6 +16,7 @@ mod file;
 mod keys;
 mod restore;
 mod running;
+mod workers;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -338,7 +339,9 @@ async fn write<W: Write + Send>(
                 false => None,
             })
         };
+        let is_worker = host_of(&state, id).is_some_and(|it| it.host.is_worker);
         let content = match content.await {
+            Ok(Some(content)) if is_worker => workers::bounded(content, volume.size_bytes),
             Ok(Some(content)) => content,
             // To remove a volume is how a person accepts its loss.
             _ if volume.decommissioned_at.is_some() => {

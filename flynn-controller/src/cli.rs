@@ -242,8 +242,16 @@ async fn run(cli: Cli) -> Result<ExitCode> {
         && let Ok(cluster) = context.cluster()
         && cluster.key != token.trim()
     {
+        let why = match cluster.key.is_empty() {
+            true => {
+                "was chosen by a git remote. If the token is for it, name it with -c or FLYNN_CLUSTER"
+            }
+            false => {
+                "has a key or a login of its own. For the token, add the cluster again under another name, without a key"
+            }
+        };
         output::note(&format!(
-            "FLYNN_TOKEN is not used: cluster {} has a key or a login of its own. For the token, add the cluster again under another name, without a key.",
+            "FLYNN_TOKEN is not used: cluster {} {why}.",
             cluster.name
         ));
     }

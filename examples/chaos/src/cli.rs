@@ -103,7 +103,7 @@ pub fn main() -> ExitCode {
 
 async fn command(cli: Cli) -> Result<ExitCode> {
     let connect = || -> Result<(Cluster, Client)> {
-        let config = Config::of_user()?;
+        let config = Config::of_user(cli.cluster.as_deref())?;
         let cluster = config.cluster(cli.cluster.as_deref())?;
         Ok((cluster.clone(), flynn_controller::cli::client(cluster)?))
     };

@@ -107,17 +107,20 @@ impl Config {
         Ok(Path::new(&home).join(".flynnrc"))
     }
 
-    /// The user's file, for talking to clusters. One without a key has `FLYNN_TOKEN`: a CI keeps its token in no file.
+    /// The user's file, for talking to clusters. If the cluster `named`, or else the default, has no key, it gets `FLYNN_TOKEN`: a CI
+    /// keeps its token in no file. No other cluster gets it, because a git remote or a submodule may lead to any of them.
     ///
     /// # Errors
     ///
     /// As [`path`](Self::path) and [`load`](Self::load).
-    pub fn of_user() -> Result<Self> {
+    pub fn of_user(named: Option<&str>) -> Result<Self> {
         let mut config = Self::load(&Self::path()?)?;
-        if let Ok(token) = env::var("FLYNN_TOKEN") {
-            for cluster in config.clusters.iter_mut().filter(|it| it.key.is_empty()) {
-                token.trim().clone_into(&mut cluster.key);
-            }
+        let chosen = config.cluster(named).ok().map(|it| it.name.clone());
+        let is_for = |it: &&mut Cluster| it.key.is_empty() && Some(&it.name) == chosen.as_ref();
+        if let Ok(token) = env::var("FLYNN_TOKEN")
+            && let Some(cluster) = config.clusters.iter_mut().find(is_for)
+        {
+            token.trim().clone_into(&mut cluster.key);
         }
         Ok(config)
     }

@@ -34,7 +34,7 @@ impl Context {
         cluster: Option<String>,
         format: Format,
     ) -> Result<Self> {
-        let config = Config::of_user()?;
+        let config = Config::of_user(cluster.as_deref())?;
         Ok(Self {
             app,
             cluster,

@@ -423,6 +423,24 @@ async fn git_is_given_the_token_of_the_environment() {
 }
 
 #[tokio::test]
+async fn the_token_of_the_environment_goes_to_another_cluster_only_if_that_is_named() {
+    let ci = User {
+        dir: tempfile::tempdir().unwrap(),
+    };
+    ci.says("cluster add test example.com").await;
+    ci.says("cluster add other example.org").await;
+    let ask = r#"printf 'protocol=http\nhost=git.example.org\n' | "$0" $1 git-credentials get"#;
+    for (named, is_given) in [("", false), ("-c other", true)] {
+        let mut helper = ci.command("sh");
+        helper
+            .args(["-c", ask, FLYNN, named])
+            .env("FLYNN_TOKEN", "t0ken");
+        let said = String::from_utf8(helper.output().await.unwrap().stdout).unwrap();
+        assert_eq!(said.contains("t0ken"), is_given, "{said}");
+    }
+}
+
+#[tokio::test]
 async fn git_is_given_the_key_of_the_named_cluster_or_of_the_default() {
     let user = User {
         dir: tempfile::tempdir().unwrap(),

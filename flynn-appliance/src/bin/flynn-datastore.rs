@@ -10,7 +10,7 @@ use std::{
     sync::Arc,
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use clap::{Parser, Subcommand};
 use flynn_appliance::{
     Archive, Backups, Mariadb, Member, Mongodb, Postgres, Redis, Restored, Settings, Status, Tls,
@@ -200,7 +200,14 @@ async fn run(file: PathBuf, host: Option<IpAddr>, found: bool) -> Result<()> {
 async fn status(file: PathBuf) -> Result<ExitCode> {
     let config = Config::read(&file)?;
     let service = config.service()?;
-    let status = Status::read(&*config.connect().await?, &service).await?;
+    let backend = match config.connect().await {
+        Err(error) if config.store.is_none() => return Err(with_remedy(error)),
+        connected => connected?,
+    };
+    let status = match Status::read(&*backend, &service).await {
+        Err(error) if config.store.is_none() => return Err(with_remedy(error.into())),
+        status => status?,
+    };
     let Some(state) = &status.state else {
         let with_data = status.peers.iter().filter(|peer| peer.has_data);
         let with_data: Vec<_> = with_data.map(|peer| &*peer.addr).collect();
@@ -237,6 +244,20 @@ async fn status(file: PathBuf) -> Result<ExitCode> {
     line(&table(["ADDRESS", "ROLE", "SERVER"], rows));
     let is_led = status.primary().is_some();
     Ok(ExitCode::from(u8::from(!(is_led && state.takes_writes()))))
+}
+
+/// Adds the remedy if the embedded store is unavailable. From outside, a store without a founder looks like one without a majority.
+fn with_remedy(error: anyhow::Error) -> anyhow::Error {
+    let is_unavailable = error
+        .chain()
+        .filter_map(|it| it.downcast_ref::<flynn_discovery::Error>())
+        .any(flynn_discovery::Error::is_transient);
+    match is_unavailable {
+        true => anyhow!(
+            "{error:#}. Start all hosts. Only if this cluster has never run, start one of them with --found"
+        ),
+        false => error,
+    }
 }
 
 async fn failover(file: PathBuf) -> Result<ExitCode> {
@@ -396,3 +417,21 @@ fn read(file: &Path) -> Result<String> {
 
 /// Where the embedded store serves its HTTP API; its members speak on the next port.
 const STORE_PORT: u16 = 1111;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unavailable_store_may_lack_a_founder() {
+        let told = |error: flynn_discovery::Error| with_remedy(error.into()).to_string();
+        let unavailable = told(flynn_discovery::Error::Unavailable {
+            backend: "raft",
+            why: "no leader".to_owned(),
+        });
+        assert!(unavailable.contains("no leader"), "{unavailable}");
+        assert!(unavailable.ends_with("--found"), "{unavailable}");
+        let why = "wrong secret".to_owned();
+        assert!(!told(flynn_discovery::Error::Denied { why }).contains("--found"));
+    }
+}

@@ -256,7 +256,7 @@ impl Pipeline {
         if over.is_cancelled() {
             return Err(Error::Stopped { what: "the push" });
         }
-        self.seal_made_secrets(app, &mut built).await?;
+        Self::seal_made_secrets(turn, &mut built).await?;
         let artifact = match &built {
             Product::Slug(slug) => {
                 let uri = format!("blob:{}", slug.name()?);
@@ -546,16 +546,25 @@ impl Pipeline {
     }
 
     /// Seals the secrets that a buildpack has made up, such as `SECRET_KEY_BASE`.
-    async fn seal_made_secrets(&self, app: &App, built: &mut Product) -> Result<()> {
+    ///
+    /// Each one adds a record to the audit log, so their number is bounded, and they count as changes of the pusher.
+    async fn seal_made_secrets(turn: &Turn, built: &mut Product) -> Result<()> {
+        let Turn { app, pusher, .. } = turn;
         let Product::Slug(slug) = built else {
             return Ok(());
         };
+        let count = slug.config_vars.len();
+        if count > MAX_CONFIG_VARS {
+            return Err(Error::refused(format!(
+                "the buildpacks name {count} config_vars, and at most {MAX_CONFIG_VARS} are allowed: name fewer in bin/release, and set the others with `flynn env set`"
+            )));
+        }
         let made = slug.config_vars.iter_mut();
         for (_, value) in made.filter(|(name, _)| name.contains("SECRET") && !app.is_system()) {
             let clear = SecretValue {
                 value: std::mem::take(value),
             };
-            let sealed = self.controller.seal(&app.id, &clear).await;
+            let sealed = pusher.controller.seal(&app.id, &clear).await;
             let sealed = sealed.map_err(|e| Error::upstream("a secret could not be sealed", e))?;
             *value = sealed.value;
         }
@@ -577,6 +586,9 @@ type Next<'a> =
 
 /// The usual name of a Dockerfile.
 const DOCKERFILE: &str = "Dockerfile";
+
+/// The most variables that the buildpacks of one build may give to an app.
+const MAX_CONFIG_VARS: usize = 64;
 
 /// How often a release is made anew because another deployment began first.
 pub(crate) const MAX_OVERTAKEN: u32 = 5;

@@ -1,10 +1,12 @@
 //! Pushes that come to nothing: they can be mended and pushed again, and what served before serves on.
 
+use std::fs;
+
 use flynn_controller::model::Volume;
 
 use crate::{
     tiny::{Tiny, get},
-    town::{Said, eventually},
+    town::{Said, Town, eventually, own_buildpack},
 };
 
 const GOOD: (&str, &str) = ("Procfile", "web: ./server\n");
@@ -126,4 +128,16 @@ async fn what_an_app_wrote_cannot_command_the_terminal_of_who_pushes() {
     console.line("\x1b]0;title\x07\x1b[31mred").await;
     let line = written.recv().await.unwrap();
     assert_eq!(line, "^[]0;title^G\x1b[31mred\x1b[0m\n");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_buildpack_that_names_too_many_variables_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let script = "echo config_vars:; seq -f '  SECRET_%g: x' 65";
+    let packs = own_buildpack(dir.path(), script);
+    fs::copy(packs.join("own/bin/compile"), packs.join("own/bin/release")).unwrap();
+    let tiny = Tiny::in_town(Town::with_buildpacks(packs).await).await;
+    let said = tiny.push().await;
+    said.refused().shows("65 config_vars, and at most 64");
+    assert!(tiny.release().await.is_none());
 }

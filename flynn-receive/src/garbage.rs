@@ -71,10 +71,8 @@ pub async fn collect(
     restorable.extend(controller.deleted_apps().await.map_err(failed)?);
     // Cached steps of Dockerfiles expire, so that builds pick up newer downloads.
     let steps_since = Version(Time::now().as_millis().saturating_sub(STEP_AGE_MS));
-    let is_stale = |tag: &BlobName| {
-        let mut old = old.iter();
-        old.any(|blob| blob.name == *tag && blob.version < steps_since)
-    };
+    let stale = old.iter().filter(|blob| blob.version < steps_since);
+    let stale: BTreeSet<&str> = stale.map(|blob| blob.name.as_str()).collect();
     let mut artifacts = BTreeSet::new();
     // The artifacts of releases that are current or have jobs, with the names of their apps.
     let mut running = BTreeMap::new();
@@ -146,7 +144,7 @@ pub async fn collect(
     for app in app_ids.union(&unlisted) {
         needed.insert(cache::name_of(app)?.to_string());
         for (tag, image) in registry::tags(blobs, app).await? {
-            if registry::is_step(&tag) && is_stale(&tag) {
+            if registry::is_step(&tag) && stale.contains(tag.as_str()) {
                 continue;
             }
             needed.insert(tag.to_string());

@@ -42,8 +42,8 @@ pub async fn run(controller: &Client, blobs: &dyn BlobStore, shutdown: impl Futu
 /// may be about to use it. Returns how many blobs were deleted, without the apps' links to them.
 ///
 /// An app keeps its current release, the one that served before it, those with jobs, and of the others the newest:
-/// [`App::MAX_OLD_RELEASES`] says how many. A deleted app keeps all its files until it is purged, and so does an app whose
-/// record is damaged.
+/// [`App::MAX_OLD_RELEASES`] says how many. The blobs of a deleted release go in the next round. A deleted app keeps all its
+/// files until it is purged, and so does an app whose record is damaged.
 ///
 /// While an app runs a release whose record or artifact is lost, any slug or image may be in use. Then only old releases, caches and
 /// tags are deleted, and the log names the app.
@@ -111,12 +111,12 @@ pub async fn collect(
                             release = release.name(),
                             "deleted an old release"
                         );
-                        continue;
                     }
                     // It has just become the current one, or is about to.
                     Err(error) => debug!(%error, "an old release stays"),
                 }
             }
+            // A deleted release keeps its blobs for this round: a rollback may have copied it since the list was read.
             artifacts.extend(release.artifacts.iter().cloned());
             if is_running(app, release, &formations) {
                 running.extend(release.artifacts.iter().map(|id| (id.clone(), &app.name)));

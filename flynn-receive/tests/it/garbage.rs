@@ -76,7 +76,14 @@ async fn old_releases_go_with_their_slugs_and_what_is_needed_stays() {
     assert_eq!(stored().await.len(), slugs.len());
 
     let deleted = collect(&town.client, &*town.blobs, Duration::ZERO).await;
-    assert_eq!(deleted.unwrap(), 3);
+    assert_eq!(deleted.unwrap(), 1);
+    assert_eq!(
+        stored().await,
+        ["zero", "one", "two", "three"],
+        "a rollback may have copied a release that was just deleted"
+    );
+    let deleted = collect(&town.client, &*town.blobs, Duration::ZERO).await;
+    assert_eq!(deleted.unwrap(), 2);
     assert_eq!(
         stored().await,
         ["one", "three"],

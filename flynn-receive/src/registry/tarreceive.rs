@@ -25,12 +25,13 @@ pub(super) fn router() -> Router<Registry> {
         .route("/artifact", post(artifact))
 }
 
-/// Describes a stored layer. The client only passes the description on.
+/// Describes a stored layer. The client skips its upload, so the layer is renewed, or the collector might delete it.
 async fn layer(
     State(registry): State<Registry>,
     Path(digest): Path<String>,
 ) -> Result<Json<Value>, Refusal> {
-    let info = registry.blobs.head(&part(Digest::parse(&digest)?)?).await?;
+    let name = part(Digest::parse(&digest)?)?;
+    let info = registry.blobs.renew(&name, None).await?;
     let hashes = json!({"sha256": digest});
     Ok(Json(
         json!({"id": digest, "type": "tar", "length": info.size, "hashes": hashes}),
@@ -82,7 +83,7 @@ async fn artifact(
     let mut layers = Vec::new();
     for Named { id } in image.rootfs.iter().flat_map(|root| &root.layers) {
         let digest = Digest::parse(id)?;
-        let size = registry.blobs.head(&part(digest)?).await?.size;
+        let size = registry.blobs.renew(&part(digest)?, None).await?.size;
         layers.push(Layer {
             digest,
             size,

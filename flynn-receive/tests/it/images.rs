@@ -447,3 +447,24 @@ async fn stalled_uploads_of_one_account_cannot_take_all_connections() {
     drop(stalled);
     crate::town::eventually("requests are taken again", async || !is_refused().await).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn docker_push_of_the_originals_command_line_renews_the_layers_that_it_reuses() {
+    let registry = Registry::new().await;
+    let layer = Digest::of(b"layer");
+    let path = format!("/layer/{layer}");
+    registry.ask(Method::POST, &path, "layer").await.unwrap();
+    let name = BlobName::parse(format!("images/{layer}")).unwrap();
+    let blobs = &registry.tiny.town.blobs;
+    let stored = blobs.head(&name).await.unwrap().version;
+
+    registry.ask(Method::GET, &path, "").await.unwrap();
+    let asked_for = blobs.head(&name).await.unwrap().version;
+    assert!(asked_for > stored);
+
+    let url = format!("http://{}", registry.receiver.http);
+    let http = Http::new(vec![url]).unwrap().with_key(Secret::new(ALICE));
+    let image = json!({"rootfs": [{"layers": [{"id": layer.to_string()}]}]});
+    let _: Artifact = http.post("/artifact", &image).await.unwrap();
+    assert!(blobs.head(&name).await.unwrap().version > asked_for);
+}

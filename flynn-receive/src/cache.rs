@@ -1,7 +1,12 @@
 //! The build cache of an app: a directory, stored as a blob. Errors do not fail a build: without its cache it is just slower.
 
-use std::{fs, path::Path};
+use std::{
+    fs, io,
+    path::Path,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
+use flynn_controller::model::Time;
 use tracing::debug;
 
 use crate::{
@@ -15,7 +20,7 @@ pub(crate) fn name_of(app_id: &str) -> Result<BlobName> {
     Ok(BlobName::parse(format!("caches/{app_id}.tgz"))?)
 }
 
-/// Unpacks the cache `name` into `dir`, and returns its digest.
+/// Unpacks the cache `name` into `dir`, and returns its digest. Its files look older than the source.
 pub(crate) async fn fetch(
     blobs: &dyn BlobStore,
     name: &BlobName,
@@ -30,6 +35,8 @@ pub(crate) async fn fetch(
         blocking(move || {
             let archive = fs::File::open(&file).map_err(Error::storage("read the cache"))?;
             unpack(archive, &dir, Limits::default())?;
+            let now = UNIX_EPOCH + Duration::from_millis(Time::now().as_millis());
+            set_times(&dir, now - AGE).map_err(Error::storage("set the times of the cache"))?;
             let _ = fs::remove_file(&file);
             Ok(digest)
         })
@@ -68,5 +75,53 @@ pub(crate) async fn keep(
         let why =
             format!("       The next build may be slower, because the cache is not kept: {error}");
         console.line(why).await;
+    }
+}
+
+/// Sets the time of the files and directories below `dir`, and follows no link. [`unpack`] has bounded the depth.
+fn set_times(dir: &Path, time: SystemTime) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let (path, kind) = (entry.path(), entry.file_type()?);
+        if kind.is_dir() {
+            set_times(&path, time)?;
+        }
+        if kind.is_dir() || kind.is_file() {
+            fs::File::open(&path)?.set_modified(time)?;
+        }
+    }
+    Ok(())
+}
+
+/// How old an unpacked cache looks. It must be older than the source, or `make` keeps the objects of an earlier push.
+/// It must not be much older: Go deletes cached files after five days.
+const AGE: Duration = Duration::from_secs(12 * 3600);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::blob::FsBlobStore;
+
+    #[tokio::test]
+    async fn a_cache_looks_older_than_the_source_and_its_links_are_not_followed() {
+        let scratch = tempfile::tempdir().unwrap();
+        let scratch = scratch.path();
+        let blobs = FsBlobStore::open(scratch.join("blobs")).await.unwrap();
+        let [from, to, source] = ["from", "to", "main.c"].map(|name| scratch.join(name));
+        fs::create_dir_all(from.join("objects")).unwrap();
+        fs::write(from.join("objects/main.o"), "old").unwrap();
+        fs::write(&source, "new").unwrap();
+        std::os::unix::fs::symlink(&source, from.join("link")).unwrap();
+        let time_of = |path: &Path| fs::metadata(path).unwrap().modified().unwrap();
+        let pushed = time_of(&source);
+
+        let name = name_of("app").unwrap();
+        let (console, _written) = Console::new();
+        keep(&blobs, &name, &from, scratch, None, &console).await;
+        fetch(&blobs, &name, &to, scratch).await.unwrap();
+        for path in ["objects", "objects/main.o"] {
+            assert!(time_of(&to.join(path)) < pushed, "{path}");
+        }
+        assert_eq!(time_of(&source), pushed);
     }
 }

@@ -192,8 +192,8 @@ impl<'a> Unpacker<'a> {
 
     fn entry(&mut self, entry: &mut Entry<'_, impl Read>, header_bytes: u64) -> io::Result<()> {
         let kind = entry.header().entry_type();
-        // A few bytes of it would become as many as it likes.
-        if kind == EntryType::GNUSparse {
+        // A few bytes of it would become as many as it likes. In the pax format, it would get a wrong name and content.
+        if is_sparse(entry)? {
             return refuse(format!(
                 "{} is a sparse file: pack it without `--sparse`",
                 entry.path()?.display()
@@ -487,6 +487,20 @@ fn in_image(user: u64) -> io::Result<u32> {
             Image::USERS - 1
         )),
     }
+}
+
+/// Is this a sparse file, in the GNU or the pax format?
+fn is_sparse(entry: &mut Entry<'_, impl Read>) -> io::Result<bool> {
+    let kind = entry.header().entry_type();
+    // `pax_extensions` would read such an entry into memory, whatever its size.
+    if matches!(kind, EntryType::XGlobalHeader | EntryType::XHeader) {
+        return Ok(false);
+    }
+    let mut records = entry.pax_extensions()?.into_iter().flatten().flatten();
+    Ok(
+        kind == EntryType::GNUSparse
+            || records.any(|it| it.key_bytes().starts_with(b"GNU.sparse.")),
+    )
 }
 
 fn target(entry: &Entry<'_, impl Read>, shown: &Path) -> io::Result<PathBuf> {

@@ -91,6 +91,20 @@ async fn a_small_archive_does_not_become_a_large_file() {
     assert!(error.to_string().contains("sparse"), "{error}");
 }
 
+#[test]
+fn a_sparse_file_in_the_pax_format_is_refused() {
+    let f = fixture();
+    let hole = File::create(f.dir.path().join("hole")).unwrap();
+    hole.set_len(1 << 20).unwrap();
+    let packed = std::process::Command::new("tar")
+        .args(["--create", "--sparse", "--format=pax", "hole"])
+        .current_dir(f.dir.path())
+        .output()
+        .unwrap();
+    let error = unpack(&*packed.stdout, &f.root, UnpackLimits::default()).unwrap_err();
+    assert!(error.to_string().contains("is a sparse file"), "{error}");
+}
+
 #[tokio::test]
 async fn a_layer_changes_the_mode_of_nothing_outside() {
     if !rustix::process::geteuid().is_root() {

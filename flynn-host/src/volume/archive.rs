@@ -20,7 +20,8 @@ pub(crate) fn pack(dir: &Path) -> io::Result<impl Stream<Item = io::Result<Bytes
     Ok(ReaderStream::with_capacity(stdout, BLOCK).chain(ended))
 }
 
-/// Unpacks an archive into a directory. When this returns, all of it is on the disk.
+/// Unpacks an archive into a directory, without devices and without the set-user and set-group bits of files. When this returns,
+/// all of it is on the disk.
 pub(crate) async fn unpack(
     archive: impl Stream<Item = io::Result<Bytes>> + Send,
     dir: &Path,
@@ -39,8 +40,12 @@ pub(crate) async fn unpack(
     ended("tar", tar, &[0]).await?;
     // Jobs cannot create devices, so a device in the archive is an attempt to reach the host's disk.
     let mut find = Command::new("find");
-    find.arg(dir)
-        .args(["(", "-type", "b", "-o", "-type", "c", ")", "-delete"]);
+    // Relative paths, so that none is too long for `chmod`.
+    find.current_dir(dir).arg(".");
+    find.args(["(", "-type", "b", "-o", "-type", "c", ")", "-delete"]);
+    // A set-user or set-group program would give its owner's rights, even root's, to a user of the host.
+    find.args(["-o", "-type", "f", "-perm", "/6000"]);
+    find.args(["-exec", "chmod", "ug-s", "{}", "+"]);
     ended("find", find.kill_on_drop(true).spawn()?, &[0]).await?;
     let dir = std::fs::File::open(dir)?;
     let synced = tokio::task::spawn_blocking(move || rustix::fs::syncfs(dir));
@@ -120,6 +125,19 @@ mod tests {
             assert_eq!((seen("same").uid(), seen("").gid()), (1234, 5678));
             assert!(!to.join("closed/disk").exists(), "a device");
         }
+    }
+
+    #[tokio::test]
+    async fn files_lose_their_set_user_and_set_group_bits() {
+        let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        fs::create_dir(from.path().join("shared")).unwrap();
+        fs::write(from.path().join("shell"), "").unwrap();
+        for (name, mode) in [("shared", 0o2775), ("shell", 0o6755)] {
+            fs::set_permissions(from.path().join(name), Permissions::from_mode(mode)).unwrap();
+        }
+        unpack(pack(from.path()).unwrap(), to.path()).await.unwrap();
+        let mode = |name: &str| fs::metadata(to.path().join(name)).unwrap().mode() & 0o7777;
+        assert_eq!((mode("shared"), mode("shell")), (0o2775, 0o755));
     }
 
     #[tokio::test]

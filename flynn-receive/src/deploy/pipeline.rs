@@ -376,6 +376,9 @@ impl Pipeline {
         console: &Console,
         over: &CancellationToken,
     ) -> Result<()> {
+        // This counts as a change of the pusher. The artifact is stored with the receiver's key, which has no daily limit.
+        let what = format!("deploy image {}", image.name);
+        turn.pusher.note(&turn.app, what).await?;
         let next = |app: &App, current: Option<&Release>, artifact: &str, _: &[Resource]| {
             let name = app.first_name();
             Ok(next_image_release(&app.id, name, current, image, artifact))

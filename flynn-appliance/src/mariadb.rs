@@ -20,7 +20,7 @@ use futures::future::join_all;
 use rustix::process::Signal;
 use tokio::{
     sync::Mutex,
-    task::JoinSet,
+    task::{JoinSet, spawn_blocking},
     time::{sleep, timeout},
 };
 
@@ -31,7 +31,7 @@ use crate::{
     cluster::{Peer, Writes},
     datastore::identity,
     dumps::{Dump as _, begin_from_backup},
-    server::{RETRY, Runner, Server, file, find, is_full, parts, remove, runs},
+    server::{RETRY, Runner, Server, file, find, is_full, parts, remove, runs, sync_file},
 };
 
 /// A server of MariaDB, and its data directory.
@@ -200,6 +200,17 @@ impl Mariadb {
         let begin = format!("SET GLOBAL gtid_slave_pos={}", quoted(&done));
         server.run(&begin).await?;
         server.run("RESET SLAVE ALL").await
+    }
+
+    /// Syncs the files that `CHANGE MASTER` has made. If a power cut empties them, the server forgets that it was a copy, and its
+    /// relay log is not applied. The server's own `sync_master_info=1` would cost a sync for each event.
+    async fn sync_upstream_files(&self) -> Result<()> {
+        for name in ["master.info", "relay-log.info"] {
+            let path = self.data().join(name);
+            let synced = spawn_blocking(move || sync_file(&path)).await;
+            synced.map_err(|source| file(&self.data(), source.into()))??;
+        }
+        Ok(())
     }
 
     fn is_behind(&self) -> Error {
@@ -392,11 +403,11 @@ impl Datastore for Mariadb {
                 u8::from(is_sync)
             ),
             &change,
-            "START SLAVE",
         ] {
             server.run(statement).await?;
         }
-        Ok(())
+        self.sync_upstream_files().await?;
+        server.run("START SLAVE").await
     }
 
     async fn stand_by(&self) -> Result<()> {

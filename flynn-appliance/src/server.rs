@@ -15,7 +15,7 @@ use std::{
 use nix::unistd::{User, geteuid};
 use parking_lot::Mutex;
 use rustix::{
-    fs::{Mode, OFlags, open, statvfs},
+    fs::{Mode, OFlags, fsync, open, statvfs},
     io::retry_on_intr,
     process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, kill_process_group, waitid},
 };
@@ -369,6 +369,20 @@ pub(crate) fn find(names: &[&str], remedy: &'static str) -> Result<PathBuf> {
     programs.find(|it| it.exists()).ok_or_else(missing)
 }
 
+/// Waits until a file's content and name are on the disk.
+pub(crate) fn sync_file(path: &Path) -> Result<()> {
+    // The user may have put a link or a pipe there: root must not follow it, or wait for it.
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let synced = open(path, flags, Mode::empty()).and_then(fsync);
+    synced.map_err(|source| file(path, source.into()))?;
+    sync_parent(path).map_err(|source| file(path, source))
+}
+
+/// Waits until the directory that holds `path` is on the disk.
+pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
+    fs::File::open(path.with_file_name("."))?.sync_all()
+}
+
 /// Removes a file or directory, if it is there.
 pub(crate) fn remove(path: &Path) -> Result<()> {
     let removed = match path.symlink_metadata() {
@@ -466,6 +480,16 @@ mod tests {
         Runner { user: None }.write(&path, "text").unwrap();
         assert_eq!(fs::read_to_string(path).unwrap(), "text");
         assert!(!other.exists());
+    }
+
+    #[test]
+    fn a_file_is_not_synced_through_a_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let [link, other] = ["master.info", "other"].map(|it| dir.path().join(it));
+        fs::write(&other, "text").unwrap();
+        std::os::unix::fs::symlink(&other, &link).unwrap();
+        sync_file(&other).unwrap();
+        sync_file(&link).unwrap_err();
     }
 
     #[test]

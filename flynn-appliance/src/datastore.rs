@@ -15,7 +15,7 @@ use uuid::Uuid;
 use crate::{
     Result,
     cluster::{Peer, Writes},
-    server::file,
+    server::{file, sync_parent},
 };
 
 /// One kind of database, and one server of it with its data directory.
@@ -120,6 +120,7 @@ pub fn identity(dir: &Path) -> Result<InstanceId> {
             created.write_all(id.as_bytes())?;
             created.sync_all()?;
             fs::rename(&new, &path)?;
+            sync_parent(&path)?;
             Ok(id)
         }
         read => read,

@@ -446,7 +446,7 @@ impl Datastore for Mariadb {
         }
         self.stop(Stop::AtOnce).await?;
         self.runner.own_dir(&self.dir)?;
-        self.runner.write(&self.unfinished(), "")?;
+        self.runner.write_synced(&self.unfinished(), "")?;
         remove(&self.data())?;
         self.create_empty().await?;
         let mut running = self.running.lock().await;

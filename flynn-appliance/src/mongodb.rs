@@ -125,7 +125,7 @@ impl Mongodb {
     async fn begin_empty(&self) -> Result<()> {
         self.stop(Stop::AtOnce).await?;
         self.runner.own_dir(&self.dir)?;
-        self.runner.write(&self.unfinished(), "")?;
+        self.runner.write_synced(&self.unfinished(), "")?;
         clear(&self.data()).await?;
         self.runner.own_dir(&self.data())
     }

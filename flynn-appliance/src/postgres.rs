@@ -442,7 +442,7 @@ impl Datastore for Postgres {
             }
         }
         self.copy_anew(primary, &server, version).await?;
-        self.runner.write(&self.data().join(STANDBY), "")
+        self.runner.write_synced(&self.data().join(STANDBY), "")
     }
 
     async fn link(&self) -> Result<Link> {

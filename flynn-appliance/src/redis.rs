@@ -266,7 +266,7 @@ impl Redis {
     fn create_empty(&self) -> Result<()> {
         self.runner.own_dir(&self.dir)?;
         if !self.has_data() {
-            self.runner.write(&self.unfinished(), "")?;
+            self.runner.write_synced(&self.unfinished(), "")?;
         }
         self.runner.own_dir(&self.data())
     }

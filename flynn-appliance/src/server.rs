@@ -169,6 +169,19 @@ impl Runner {
         write().map_err(|source| file(path, source))
     }
 
+    /// The same, for a file that must survive a power cut. Settings need not: they are written again before they are used.
+    pub(crate) fn write_synced(&self, path: &Path, text: &str) -> Result<()> {
+        let new = path.with_extension("new");
+        let write = || {
+            let mut created = self.create(&new)?;
+            created.write_all(text.as_bytes())?;
+            created.sync_all()?;
+            fs::rename(&new, path)?;
+            sync_parent(path)
+        };
+        write().map_err(|source| file(path, source))
+    }
+
     /// Makes an empty file that only the user reads, in place of the old one.
     pub(crate) fn create(&self, path: &Path) -> io::Result<fs::File> {
         // The user owns the directory, and may have put a link there: root must not follow it.
@@ -383,14 +396,15 @@ pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
     fs::File::open(path.with_file_name("."))?.sync_all()
 }
 
-/// Removes a file or directory, if it is there.
+/// Removes a file or directory, if it is there. A power cut does not bring it back.
 pub(crate) fn remove(path: &Path) -> Result<()> {
     let removed = match path.symlink_metadata() {
         Ok(found) if found.is_dir() => fs::remove_dir_all(path),
         Ok(_) => fs::remove_file(path),
-        Err(_) => Ok(()),
+        Err(_) => return Ok(()),
     };
-    removed.map_err(|source| file(path, source))
+    let synced = removed.and_then(|()| sync_parent(path));
+    synced.map_err(|source| file(path, source))
 }
 
 /// Removes a server's directory, which takes a while.

@@ -100,7 +100,7 @@ impl Postgres {
             remove(&path)?;
         }
         if is_forked {
-            self.runner.write(&known, &last)?;
+            self.runner.write_synced(&known, &last)?;
         }
         Ok(())
     }
@@ -337,7 +337,12 @@ fn drop_if_short(spool: &Path, free_bytes: u64) -> Result<()> {
     // The disk is for the databases. The next backup ends this gap. Keep the histories of timelines: they are
     // small, and restores need them to find later writes.
     for name in names.iter().filter(|it| !it.ends_with(".history")) {
-        remove(&spool.join(name))?;
+        // Not `remove`: a sync for each file is too slow while the disk fills up.
+        if let Err(source) = fs::remove_file(spool.join(name))
+            && source.kind() != ErrorKind::NotFound
+        {
+            return Err(file(spool, source));
+        }
     }
     tracing::warn!(
         "dropped write-ahead log files because the disk is short: unless another server stores them, no restore to a time between them and the next backup"

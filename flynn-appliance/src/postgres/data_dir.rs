@@ -99,7 +99,7 @@ impl Postgres {
         }
         // The tool reads the primary's timeline from its last checkpoint.
         connection.run("CHECKPOINT").await?;
-        self.runner.write(&self.unfinished(), "")?;
+        self.runner.write_synced(&self.unfinished(), "")?;
         let args = [
             format!("--target-pgdata={}", self.data().display()),
             format!(
@@ -114,7 +114,7 @@ impl Postgres {
         let args = args.into_iter().chain(config);
         let program = self.program("pg_rewind")?;
         self.runner.run(&program, args).await?;
-        self.runner.write(&self.data().join(STANDBY), "")?;
+        self.runner.write_synced(&self.data().join(STANDBY), "")?;
         remove(&self.unfinished())
     }
 
@@ -181,7 +181,7 @@ impl Postgres {
     }
 
     fn remove_data(&self) -> Result<()> {
-        self.runner.write(&self.unfinished(), "")?;
+        self.runner.write_synced(&self.unfinished(), "")?;
         remove(&self.data())?;
         // The spooled log belongs to the old data.
         remove(&self.settings.dir.join(settings::SPOOL))

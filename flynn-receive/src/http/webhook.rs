@@ -277,8 +277,12 @@ fn begin(api: &Arc<Api>, app: App, asker: Option<Pusher>) -> io::Result<()> {
         *earlier = asker.or_else(|| earlier.take());
         return Ok(());
     }
-    std::fs::write(api.pushes.repositories.promise_of(&app.id), "")?;
+    let promise = api.pushes.repositories.promise_of(&app.id);
+    std::fs::write(&promise, "")?;
     waiting.insert(app.id.clone(), asker);
+    drop(waiting);
+    // For a power cut. If this fails, the build must still run: other calls may count on it already.
+    let _ = std::fs::File::open(promise.with_file_name(".")).and_then(|dir| dir.sync_all());
     let working = Arc::clone(api);
     api.tasks.spawn(async move {
         if let Err(error) = build(&working, &app).await {

@@ -157,6 +157,8 @@ impl Config {
             file.write_all(toml::to_string(self)?.as_bytes())?;
             file.sync_all()?;
             fs::rename(&temporary, path)?;
+            // Not all systems can sync a directory.
+            let _ = fs::File::open(path.with_file_name(".")).and_then(|dir| dir.sync_all());
             Ok(())
         };
         write().with_context(|| format!("{} cannot be written", path.display()))

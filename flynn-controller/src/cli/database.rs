@@ -358,6 +358,8 @@ async fn dump_to(to: DumpFile, dump: impl Future<Output = Result<ExitCode>>) -> 
     });
     if matches!(&ended, Ok(status) if *status == ExitCode::SUCCESS) {
         fs::rename(&part, &file)?;
+        // Not all systems can sync a directory.
+        let _ = File::open(file.with_file_name(".")).and_then(|dir| dir.sync_all());
     } else {
         fs::remove_file(&part)?;
     }

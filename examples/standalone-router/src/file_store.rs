@@ -1,7 +1,8 @@
 //! A store that outlives its process: in memory, and after each change in a file.
 
 use std::{
-    collections::BTreeMap, fs, io::Write as _, os::unix::fs::OpenOptionsExt as _, sync::Arc,
+    collections::BTreeMap, fs, io::Write as _, os::unix::fs::OpenOptionsExt as _, path::Path,
+    sync::Arc,
 };
 
 use anyhow::{Context as _, Result};
@@ -49,7 +50,8 @@ async fn save(store: &dyn Backend, path: &str) -> Result<()> {
     let written = file.open(&new).and_then(|mut file| {
         file.write_all(&serde_json::to_vec(&entries)?)?;
         file.sync_all()?;
-        fs::rename(&new, path)
+        fs::rename(&new, path)?;
+        fs::File::open(Path::new(path).with_file_name("."))?.sync_all()
     });
     written.with_context(|| format!("{path} could not be written"))
 }

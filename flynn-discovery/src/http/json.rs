@@ -40,11 +40,12 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Json<T> {
     type Rejection = Failure;
 
     async fn from_request(request: Request, _: &S) -> Result<Self, Failure> {
+        // Browsers send `text/plain; application/json` to other origins without asking them first.
         let is_json = request
             .headers()
             .get(header::CONTENT_TYPE)
-            .and_then(|value| value.to_str().ok())
-            .is_some_and(|value| value.contains("application/json"));
+            .and_then(|value| value.to_str().ok()?.split(';').next())
+            .is_some_and(|kind| kind.trim().eq_ignore_ascii_case("application/json"));
         if !is_json {
             return Err(Failure::validation(
                 "",
@@ -199,7 +200,9 @@ mod tests {
         let json = "application/json; charset=utf-8";
         assert_eq!(read(json, Body::from(r#"{"a":1}"#)).await.unwrap()["a"], 1);
 
-        let failure = read("text/plain", Body::from("{}")).await.unwrap_err();
+        let failure = read("text/plain; application/json", Body::from("{}"))
+            .await
+            .unwrap_err();
         assert_eq!(failure.message, "Content-Type must be application/json");
         assert_eq!(failure.code, "validation_error");
 

@@ -90,6 +90,11 @@ async fn authenticate(
     mut request: Request,
     next: Next,
 ) -> Response {
+    // A browser remembers a token that was typed into its prompt, and adds it to the requests of any page.
+    if request.headers().contains_key(header::ORIGIN) {
+        let why = "web pages may not call the receiver: use git, docker or flynn";
+        return Failure::new(StatusCode::FORBIDDEN, "unauthorized", why).into_response();
+    }
     let Some(key) = presented_key(request.headers()) else {
         return unauthorized();
     };

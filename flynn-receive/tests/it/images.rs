@@ -416,6 +416,24 @@ async fn a_build_reads_only_the_layers_of_its_app() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_web_page_cannot_use_the_token_that_its_browser_remembers() {
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::TcpStream,
+    };
+
+    let registry = Registry::new().await;
+    let head = format!(
+        "POST /v2/tiny/blobs/uploads/ HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {ALICE}\r\nOrigin: null\r\n\r\n"
+    );
+    let mut stream = TcpStream::connect(registry.receiver.http).await.unwrap();
+    stream.write_all(head.as_bytes()).await.unwrap();
+    let mut status = [0; 12];
+    stream.read_exact(&mut status).await.unwrap();
+    assert_eq!(&status, b"HTTP/1.1 403");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_uploads_of_one_account_cannot_take_all_connections() {
     use rustix::process::{Resource, getrlimit, setrlimit};
     use tokio::{io::AsyncWriteExt as _, net::TcpStream};

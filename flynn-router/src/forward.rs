@@ -238,9 +238,9 @@ pub(crate) fn trace_id<'b>(fields: &Fields, buffer: &'b [u8]) -> Option<&'b str>
 pub(crate) fn cookie<'b>(fields: &Fields, buffer: &'b [u8], name: &str) -> Option<&'b str> {
     fields
         .with(Role::Cookie)
-        .filter_map(|line| std::str::from_utf8(buffer.get(line.value.clone())?).ok())
-        .flat_map(|line| line.split(';'))
-        .filter_map(|pair| pair.trim_ascii().split_once('='))
+        .filter_map(|line| buffer.get(line.value.clone()))
+        .flat_map(|line| line.split(|byte| *byte == b';'))
+        .filter_map(|pair| std::str::from_utf8(pair).ok()?.trim_ascii().split_once('='))
         .find_map(|(key, value)| (key == name).then_some(value))
 }
 

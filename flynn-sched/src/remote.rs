@@ -51,7 +51,7 @@ mod writes;
 
 use std::{
     fmt,
-    sync::{Arc, atomic::AtomicBool},
+    sync::{Arc, atomic::AtomicU64},
     time::Duration,
 };
 
@@ -83,8 +83,8 @@ pub struct DiscoveryCluster {
     clock: Arc<dyn Clock>,
     lease_ttl: Duration,
     follow: Arc<Follow>,
-    /// Has a host of this handle been given jobs?
-    had_jobs: Arc<AtomicBool>,
+    /// The revision of the last list that a host of this handle was given. Zero until one had jobs.
+    given: Arc<AtomicU64>,
 }
 
 impl fmt::Debug for DiscoveryCluster {
@@ -112,7 +112,7 @@ impl DiscoveryCluster {
             clock: Arc::new(SystemClock),
             lease_ttl: Self::LEASE_TTL,
             follow: Arc::default(),
-            had_jobs: Arc::default(),
+            given: Arc::default(),
         }
     }
 
@@ -202,8 +202,8 @@ impl HostLink for DiscoveryCluster {
     }
 
     fn assignments(&self, host: &HostId) -> BoxStream<'static, Result<Vec<Arc<Job>>>> {
-        let had_jobs = Arc::clone(&self.had_jobs);
-        link::assignments(Arc::clone(&self.backend), host.clone(), had_jobs)
+        let given = Arc::clone(&self.given);
+        link::assignments(Arc::clone(&self.backend), host.clone(), given)
     }
 
     async fn report(&self, host: &HostId, statuses: Vec<(JobId, JobStatus)>) -> Result<()> {

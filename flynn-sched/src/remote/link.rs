@@ -4,7 +4,7 @@ use std::{
     collections::{BTreeMap, HashMap, HashSet},
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
 };
 
@@ -36,15 +36,15 @@ struct Assigned {
     /// The descriptions of its jobs, and of some that it had.
     specs: HashMap<SpecHash, Arc<JobSpec>>,
     sent: Assignments,
-    /// Was the host given jobs before, by this watch or an earlier one?
-    had_jobs: Arc<AtomicBool>,
+    /// The revision of the last list that the host was given, by this watch or an earlier one. Zero until it had jobs.
+    given: Arc<AtomicU64>,
     has_ended: bool,
 }
 
 pub(super) fn assignments(
     backend: Arc<dyn Backend>,
     host: HostId,
-    had_jobs: Arc<AtomicBool>,
+    given: Arc<AtomicU64>,
 ) -> BoxStream<'static, Result<Vec<Arc<Job>>>> {
     let assigned = Assigned {
         events: backend.watch(&CellKey::jobs_of(&host)),
@@ -53,7 +53,7 @@ pub(super) fn assignments(
         jobs: BTreeMap::new(),
         specs: HashMap::new(),
         sent: Assignments::default(),
-        had_jobs,
+        given,
         has_ended: false,
     };
     stream::unfold(assigned, |mut assigned| async move {
@@ -76,7 +76,6 @@ impl Assigned {
                 return Some(Err(store_error("following assignments", error)));
             }
             if let Some(jobs) = self.sent.changed(self.jobs.values().cloned()) {
-                self.had_jobs.fetch_or(!jobs.is_empty(), Ordering::Relaxed);
                 return Some(Ok(jobs));
             }
         }
@@ -84,9 +83,12 @@ impl Assigned {
     }
 
     async fn take(&mut self, event: WatchEvent) -> flynn_discovery::Result<()> {
-        match event {
-            WatchEvent::Reset { entries, .. } => {
-                if entries.is_empty() && self.had_jobs.load(Ordering::Relaxed) {
+        let given = self.given.load(Ordering::Relaxed);
+        let revision = match event {
+            WatchEvent::Reset {
+                entries, revision, ..
+            } => {
+                if entries.is_empty() && given > 0 {
                     check_that_there_is_a_cell(self.backend.as_ref()).await?;
                 }
                 // A restarted host needs the statuses that it reported before.
@@ -94,13 +96,17 @@ impl Assigned {
                 let statuses = list_all(self.backend.as_ref(), &prefix).await?;
                 let statuses: HashMap<JobId, JobStatus> =
                     statuses.iter().filter_map(read_status).collect();
+                if revision.0 < given {
+                    self.check_current(&entries).await?;
+                }
                 self.read_specs(entries.iter().collect()).await?;
                 self.jobs.clear();
                 for entry in &entries {
                     self.put(entry, &statuses);
                 }
+                revision
             }
-            WatchEvent::Changes { changes, .. } => {
+            WatchEvent::Changes { changes, revision } => {
                 let entries = changes.iter().filter_map(|change| match change {
                     Change::Put(entry) => Some(entry),
                     _ => None,
@@ -117,11 +123,28 @@ impl Assigned {
                         _ => {}
                     }
                 }
+                revision
             }
-            _ => {}
+            _ => return Ok(()),
+        };
+        if given > 0 || !self.jobs.is_empty() {
+            self.given.store(revision.0, Ordering::Relaxed);
         }
         self.specs.retain(|_, spec| Arc::strong_count(spec) > 1);
         Ok(())
+    }
+
+    /// Tells a restored store from a member that is cut off. The old state of the latter would make the host stop its newer jobs.
+    async fn check_current(&self, entries: &[Entry]) -> flynn_discovery::Result<()> {
+        let current = list_all(self.backend.as_ref(), &CellKey::jobs_of(&self.host)).await?;
+        let version = |entry: &Entry| entry.version;
+        if current.iter().map(version).eq(entries.iter().map(version)) {
+            return Ok(());
+        }
+        Err(StoreError::Unavailable {
+            backend: self.backend.name(),
+            why: "the watch began with an old state".to_owned(),
+        })
     }
 
     fn put(&mut self, entry: &Entry, statuses: &HashMap<JobId, JobStatus>) {

@@ -41,6 +41,9 @@ struct CutOff {
     is_slow: AtomicBool,
     /// New watches tell nothing.
     is_silent: AtomicBool,
+    /// New watches show an empty store.
+    is_behind: AtomicBool,
+    empty: MemoryBackend,
 }
 
 const SLOW_READ: Duration = Duration::from_secs(3600);
@@ -52,6 +55,8 @@ impl CutOff {
             is_cut: AtomicBool::new(false),
             is_slow: AtomicBool::new(false),
             is_silent: AtomicBool::new(false),
+            is_behind: AtomicBool::new(false),
+            empty: MemoryBackend::new(),
         })
     }
 
@@ -126,6 +131,9 @@ impl Backend for CutOff {
     ) -> BoxStream<'static, flynn_discovery::Result<WatchEvent>> {
         if self.is_silent.load(Ordering::SeqCst) {
             return futures::stream::pending().boxed();
+        }
+        if self.is_behind.load(Ordering::SeqCst) {
+            return self.empty.watch_pages(prefix, after);
         }
         self.backend.watch_pages(prefix, after)
     }
@@ -288,6 +296,23 @@ async fn a_store_that_was_emptied_ends_no_jobs() {
         .unwrap();
     let none = cell.assignments(&host_id("a")).next().await;
     assert!(none.unwrap().unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn a_watch_that_begins_with_an_old_state_ends_no_jobs() {
+    let backend = CutOff::over(Arc::new(MemoryBackend::new()));
+    let cell = DiscoveryCluster::new(Arc::<CutOff>::clone(&backend));
+    let key = Key::parse("cell/jobs/a/j").unwrap();
+    let put = backend.put(&key, Bytes::new(), Condition::Any);
+    put.await.unwrap();
+    let placed = Key::parse("cell/seq/a").unwrap();
+    let put = backend.put(&placed, Bytes::new(), Condition::Any);
+    put.await.unwrap();
+    let jobs = cell.assignments(&host_id("a")).next().await;
+    assert_eq!(jobs.unwrap().unwrap().len(), 1);
+    backend.is_behind.store(true, Ordering::SeqCst);
+    let jobs = cell.assignments(&host_id("a")).next().await;
+    jobs.unwrap().unwrap_err();
 }
 
 #[tokio::test]

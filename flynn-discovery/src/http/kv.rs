@@ -235,6 +235,18 @@ async fn watch(
 ) -> Response {
     // Before this server started, the store may have been restored, and have given the client's revision to another change.
     let was_running = Duration::from_millis(query.age_ms) <= shared.started_at.elapsed();
+    if query.after.is_some() && !was_running {
+        // A member without a majority would replace what the client knows with an older state.
+        let one = ListOptions {
+            limit: 1,
+            ..ListOptions::default()
+        };
+        if let Err(error) = store.list(&query.prefix, one).await
+            && error.is_transient()
+        {
+            return Failure::from(error).into_response();
+        }
+    }
     let lines = store.watch_pages(&query.prefix, query.after.filter(|_| was_running));
     let lines = lines.map(|event| event.map_err(Failure::from));
     ndjson_every(WATCH_KEEP_ALIVE, lines)

@@ -286,6 +286,17 @@ async fn a_watch_stays_while_no_server_has_a_majority_and_then_moves_to_one_that
 }
 
 #[tokio::test]
+async fn a_new_server_without_a_majority_takes_over_no_watch() {
+    let server = TestServer::start(kv_router(Arc::new(Breakable::with(Fault::CutOff)))).await;
+    let client = Client::new(vec![server.url()]).unwrap();
+    let path = "/kv/watch?after=7&age_ms=3600000";
+    let error = within(client.get::<serde_json::Value>(path))
+        .await
+        .unwrap_err();
+    assert!(error.to_string().contains("it is broken"), "{error}");
+}
+
+#[tokio::test]
 async fn a_watch_that_was_redirected_moves_when_the_redirect_leads_elsewhere() {
     let stores = [(); 2].map(|()| Arc::new(MemoryBackend::new()));
     let servers = [serve(&stores[0]).await, serve(&stores[1]).await];

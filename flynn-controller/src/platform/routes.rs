@@ -18,7 +18,7 @@ use crate::{
     model::{App, NewCertificate, NewRoute, Place, Role, Time},
 };
 
-/// The ports that TCP and UDP routes without one are given.
+/// The ports that TCP and UDP routes without one are given. A new route with another port needs a developer of the cluster.
 pub const ROUTE_PORTS: RangeInclusive<u16> = 3000..=3500;
 
 /// The most services in a route's split. Every router follows each of them.
@@ -131,6 +131,12 @@ impl Platform {
         let mut route = parse(new)?;
         if let Rule::Tcp { port, .. } | Rule::Udp { port } = route.rule {
             self.check_port(port).await?;
+            // Another program of the servers, such as etcd, may use the port. A router would take it when that program restarts.
+            if !ROUTE_PORTS.contains(&port) {
+                let (first, last) = ROUTE_PORTS.into_inner();
+                let what = format!("port {port} is not one from {first} to {last}");
+                self.require_for(&what, Role::Developer, &Place::CLUSTER)?;
+            }
         }
         route.parent_ref = parent_ref(&app.id);
         let now = Time::now().timestamp();

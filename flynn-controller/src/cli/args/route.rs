@@ -181,7 +181,7 @@ pub(crate) enum RouteAdd {
     Tcp {
         #[command(flatten)]
         to: To,
-        /// Choose the port, from 2000 to 9999 or below 1024; a free one from 3000 to 3500 if left out.
+        /// Choose the port, from 3000 to 3500; a free one if left out. A developer of the cluster may choose from 2000 to 9999, or below 1024.
         #[arg(short, long)]
         port: Option<u16>,
         /// Do not wait for open connections of a stopping job.

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 pub use ports::default_range;
 #[cfg(feature = "process")]
-pub use routed::{AddressRange, FloatingAddress, RoutedNetwork};
+pub use routed::{AddressRange, FloatingAddress, OpenPorts, RoutedNetwork};
 
 use self::ports::PortAllocator;
 use crate::{Error, Result};

@@ -9,7 +9,7 @@ mod secrets;
 mod store;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     fs::File,
     net::IpAddr,
     path::{Path, PathBuf},
@@ -36,11 +36,11 @@ use flynn_host::{
     host::HostBuilder,
     image::{ArtifactStore, BlobSource},
     log::{FileLogs, LogDrains},
-    network::{HostNetwork, RoutedNetwork, default_range},
+    network::{HostNetwork, OpenPorts, RoutedNetwork, default_range},
     operator::cell_router,
     runtime::{DockerRuntime, Oci, process::ProcessRuntime},
 };
-use flynn_router::{DiscoveryRouteStore, Route, RouteStore as _, Rule};
+use flynn_router::{DiscoveryRouteStore, RouteStore as _, Rule};
 use flynn_sched::remote::DiscoveryCluster;
 use futures::{Stream, StreamExt as _, TryStreamExt as _, future::ready, stream};
 use tokio::{net::TcpListener, sync::watch, task::JoinSet, time::timeout};
@@ -487,7 +487,7 @@ fn docker_socket() -> Result<PathBuf> {
 }
 
 /// The ports on which the router listens for TCP and UDP routes.
-fn ports_of_routes(backend: Arc<dyn Backend>) -> impl Stream<Item = BTreeSet<u16>> {
+fn ports_of_routes(backend: Arc<dyn Backend>) -> impl Stream<Item = OpenPorts> {
     let store = DiscoveryRouteStore::new(backend);
     // A watch ends with its first error.
     let pauses = std::iter::once(Duration::ZERO).chain(std::iter::repeat(Duration::from_secs(1)));
@@ -497,14 +497,19 @@ fn ports_of_routes(backend: Arc<dyn Backend>) -> impl Stream<Item = BTreeSet<u16
         .inspect_err(|error| {
             tracing::warn!(%error, "the ports of routes cannot be followed; trying again");
         });
-    let port = |route: &Route| match route.rule {
-        Rule::Tcp { port, .. } | Rule::Udp { port } => Some(port),
-        _ => None,
-    };
-    routes.filter_map(move |routes| {
-        let ports = routes.map(|routes| routes.iter().filter_map(port).collect());
-        ready(ports.ok())
-    })
+    routes
+        .filter_map(|routes| ready(routes.ok()))
+        .map(|routes| {
+            let mut ports = OpenPorts::default();
+            for route in routes {
+                match route.rule {
+                    Rule::Tcp { port, .. } => ports.tcp.extend([port]),
+                    Rule::Udp { port } => ports.udp.extend([port]),
+                    _ => {}
+                }
+            }
+            ports
+        })
 }
 
 /// The platform's programs, which jobs see too: some of them are its parts, and builds run one.

@@ -57,7 +57,7 @@ use flynn_sched::{
 use futures::{Stream, StreamExt as _, future::ready};
 use tokio::{sync::watch, task::JoinSet, time::timeout};
 
-pub use self::{floating::FloatingAddress, range::AddressRange};
+pub use self::{floating::FloatingAddress, range::AddressRange, rules::OpenPorts};
 
 use self::{devices::Devices, rules::Layout, subnet::Subnet, wireguard::WireGuard};
 use super::{Endpoint, HostNetwork, Network};
@@ -96,7 +96,7 @@ struct Plan {
     /// All other ports of jobs on the host's network: nobody outside of the cell reaches them.
     inner: BTreeMap<JobId, Vec<u16>>,
     /// More of them, see [`RoutedNetwork::with_open_ports`].
-    opened: BTreeSet<u16>,
+    opened: OpenPorts,
     /// The port of this host that only builds reach. `None`: builds are on the host's network.
     port_for_builds: Option<u16>,
     /// The addresses of the hosts that may connect to all jobs. Until they are known the old rules stay.
@@ -242,7 +242,7 @@ impl RoutedNetwork {
     #[must_use]
     pub fn with_open_ports(
         mut self,
-        ports: impl Stream<Item = BTreeSet<u16>> + Send + 'static,
+        ports: impl Stream<Item = OpenPorts> + Send + 'static,
     ) -> Self {
         let plan = Arc::clone(&self.plan);
         let opening = ports.for_each(move |ports| {

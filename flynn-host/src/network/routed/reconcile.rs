@@ -143,11 +143,13 @@ pub(super) async fn enforce(
     loop {
         let plan = plans.borrow_and_update().clone();
         others.follow(&plan);
-        let ports = plan.fixed.values().flatten().chain(&plan.opened);
+        let mut ports = plan.opened.clone();
+        ports.tcp.extend(plan.fixed.values().flatten());
+        ports.udp.extend(plan.fixed.values().flatten());
         let builds = present(&plan).filter(|(_, slot)| slot.is_build);
         let builds = builds.filter_map(|(addr, _)| Some((addr, plan.port_for_builds?)));
         let rules = layout.rules(&Access {
-            ports: ports.copied().collect(),
+            ports,
             inner: plan.inner.values().flatten().copied().collect(),
             builds: builds.collect(),
             groups: others.groups(&plan, layout.subnet),

@@ -32,11 +32,20 @@ pub(super) struct Group {
     pub(super) allowed: BTreeSet<Ipv4Addr>,
 }
 
+/// Ports of a host that jobs reach, by protocol.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct OpenPorts {
+    /// The TCP ports.
+    pub tcp: BTreeSet<u16>,
+    /// The UDP ports.
+    pub udp: BTreeSet<u16>,
+}
+
 /// Who may connect to the host and its jobs.
 #[derive(Debug, Default)]
 pub(super) struct Access {
     /// The ports of the host that all jobs reach.
-    pub(super) ports: BTreeSet<u16>,
+    pub(super) ports: OpenPorts,
     /// The ports of the host that only the cell reaches.
     pub(super) inner: BTreeSet<u16>,
     /// Each build's address, with the TCP port of the host that it reaches.
@@ -76,16 +85,7 @@ impl Layout {
             );
             jobs.extend(own.iter().map(|addr| format!("{addr} : goto {name}")));
         }
-        let dns = self.has_name_server.then_some(DNS_PORT);
-        let ports: BTreeSet<u16> = ports.iter().copied().chain(dns).collect();
-        let open_ports = match self.host {
-            IpAddr::V4(host) if !ports.is_empty() => Some((host, list(&ports))),
-            _ => None,
-        };
-        // Matches the destination address, not the NAT status: a connection to the host's own address is not translated.
-        let mut open = open_ports.as_ref().map_or_else(String::new, |(host, ports)| {
-            format!("ip daddr {host} meta l4proto {{ tcp, udp }} th dport {{ {ports} }} accept\n    ")
-        });
+        let (mut open, redirects) = self.opening(ports, &ours);
         for (build, port) in builds {
             let host = self.host;
             let _ = write!(
@@ -150,14 +150,35 @@ impl Layout {
                 list(inner)
             );
         }
-        if let Some((host, ports)) = &open_ports {
+        if !redirects.is_empty() {
             let _ = writeln!(
                 text,
-                "  chain prerouting {{\n    type nat hook prerouting priority dstnat;\n\
-                 \x20   iifname {ours} fib daddr type local meta l4proto {{ tcp, udp }} th dport {{ {ports} }} dnat ip to {host}\n  }}"
+                "  chain prerouting {{\n    type nat hook prerouting priority dstnat;\n{redirects}  }}"
             );
         }
         text + "}\n" + &self.counting(&ours)
+    }
+
+    /// The rules that accept the traffic of jobs to `ports`, and those that lead it there from the host's other addresses.
+    fn opening(&self, ports: &OpenPorts, ours: &str) -> (String, String) {
+        let dns = self.has_name_server.then_some(DNS_PORT);
+        let (mut open, mut redirects) = (String::new(), String::new());
+        for (protocol, ports) in [("tcp", &ports.tcp), ("udp", &ports.udp)] {
+            let ports: BTreeSet<u16> = ports.iter().copied().chain(dns).collect();
+            if self.host.is_ipv4() && !ports.is_empty() {
+                let (host, ports) = (self.host, list(&ports));
+                // Matches the destination address, not the NAT status: a connection to the host's own address is not translated.
+                let _ = write!(
+                    open,
+                    "ip daddr {host} {protocol} dport {{ {ports} }} accept\n    "
+                );
+                let _ = writeln!(
+                    redirects,
+                    "    iifname {ours} fib daddr type local {protocol} dport {{ {ports} }} dnat ip to {host}"
+                );
+            }
+        }
+        (open, redirects)
     }
 
     /// The table that bounds the connections of each job. A change of the rules keeps it, because its set has the counts.
@@ -188,7 +209,7 @@ pub(super) async fn try_out(name: &str, host: IpAddr) -> Result<()> {
         allowed: job,
     };
     let rules = layout.rules(&Access {
-        ports: BTreeSet::from([1]),
+        ports: OpenPorts::default(),
         inner: BTreeSet::from([2]),
         builds: BTreeMap::new(),
         groups: BTreeMap::from([(Namespace::default(), group)]),
@@ -261,3 +282,26 @@ const PORTS_FOR_JOBS: &str = "1114-1999";
 const IS_HOST: &str = "& 0.0.0.255 == 0.0.0.1";
 const IS_JOB: &str = "& 0.0.0.255 != 0.0.0.1";
 const REFUSE: &str = "reject with icmpx admin-prohibited";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_is_open_only_for_its_protocol() {
+        let layout = Layout {
+            name: "a".to_owned(),
+            range: AddressRange::DEFAULT,
+            subnet: AddressRange::DEFAULT.subnet(0),
+            host: Ipv4Addr::new(192, 0, 2, 1).into(),
+            has_name_server: true,
+        };
+        let mut access = Access::default();
+        access.ports.udp.insert(3000);
+        let rules = layout.rules(&access);
+        assert!(rules.contains("udp dport { 53, 3000 } accept"), "{rules}");
+        assert!(rules.contains("tcp dport { 53 } accept"), "{rules}");
+        let mut lines = rules.lines().filter(|line| line.contains("3000"));
+        assert!(lines.all(|line| !line.contains("tcp")), "{rules}");
+    }
+}

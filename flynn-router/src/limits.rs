@@ -26,6 +26,9 @@ pub struct Limits {
     /// leave free, as if there were at least 512. Further HTTP/2 streams count as connections. Beyond that share, connections are closed
     /// and streams refused. This does not apply to [trusted proxies](crate::Builder::with_trusted_proxies), but to the clients that they name with the PROXY protocol.
     ///
+    /// Idle HTTP/1 connections to backends have a bound of half this number too, but of at least 512. The routes of one
+    /// `parent_ref` keep at most half of what the others leave free; further connections are closed after their request.
+    ///
     /// Default 16,384, or a third of the files that the process may open, since each client takes a connection to a backend, too.
     pub max_connections: usize,
     /// The longest head of a request or response, in bytes. Default 64 KiB; no more than 100 header lines.

@@ -2,7 +2,10 @@
 
 use std::{
     io,
-    sync::atomic::{AtomicBool, AtomicUsize, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
@@ -10,13 +13,23 @@ use parking_lot::Mutex;
 use rustix::net::RecvFlags;
 use tokio::{io::Interest, net::TcpStream, time::Instant};
 
+use crate::proxy::{FairPermit, FairPermits};
+
 /// Idle connections, the latest used first.
 ///
-/// The request path never waits for a lock. It tries each shard, starting with its thread's own, and skips those that are locked.
+/// The request path never waits for the lock of a shard. It tries each shard, starting with its thread's own, and skips those that are locked.
 #[derive(Debug, Default)]
 pub(crate) struct Pool {
-    shards: [Mutex<Vec<Idle>>; SHARDS],
+    shards: [Mutex<Shard>; SHARDS],
     is_closed: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+struct Shard {
+    idle: Vec<Idle>,
+    /// At least one for each idle connection. A permit stays until the next sweep when its connection is taken, so that
+    /// steady traffic does not touch the count that the whole router shares.
+    permits: Vec<FairPermit>,
 }
 
 #[derive(Debug)]
@@ -45,7 +58,7 @@ impl Pool {
             let is_safe = |idle: &mut Idle| {
                 may_repeat || now.saturating_duration_since(idle.since) < SAFE_IDLE
             };
-            while let Some(idle) = shard.pop_if(is_safe) {
+            while let Some(idle) = shard.idle.pop_if(is_safe) {
                 let is_open = match may_repeat {
                     true => idle.seems_open(),
                     false => idle.is_open(),
@@ -58,8 +71,14 @@ impl Pool {
         })
     }
 
-    /// Keeps a connection, if there is room.
-    pub(crate) fn put(&self, stream: TcpStream, now: Instant) {
+    /// Keeps a connection, if there is room here and in the share that `owner` has of `permits`.
+    pub(crate) fn put(
+        &self,
+        stream: TcpStream,
+        now: Instant,
+        permits: &Arc<FairPermits>,
+        owner: &Arc<str>,
+    ) {
         for shard in self.shards() {
             let Some(mut shard) = shard.try_lock() else {
                 continue;
@@ -68,8 +87,12 @@ impl Pool {
             if self.is_closed.load(Ordering::Acquire) {
                 return;
             }
-            if shard.len() < MAX_IDLE / SHARDS {
-                shard.push(Idle { stream, since: now });
+            let count = shard.idle.len();
+            if count == shard.permits.len() && count < MAX_IDLE / SHARDS {
+                shard.permits.extend(permits.try_acquire(owner));
+            }
+            if count < shard.permits.len() {
+                shard.idle.push(Idle { stream, since: now });
                 return;
             }
         }
@@ -89,16 +112,16 @@ impl Pool {
         self.clear();
     }
 
-    /// Closes what has waited too long or was closed by the backend.
+    /// Closes what has waited too long or was closed by the backend, and gives spare permits back.
     pub(crate) fn sweep(&self, now: Instant) {
         for shard in &self.shards {
-            shard
-                .lock()
-                .retain(|idle| idle.is_fresh(now) && idle.is_open());
+            let Shard { idle, permits } = &mut *shard.lock();
+            idle.retain(|idle| idle.is_fresh(now) && idle.is_open());
+            permits.truncate(idle.len());
         }
     }
 
-    fn shards(&self) -> impl Iterator<Item = &Mutex<Vec<Idle>>> {
+    fn shards(&self) -> impl Iterator<Item = &Mutex<Shard>> {
         let first = HOME.with(|home| *home);
         (0..SHARDS).map(move |i| &self.shards[(first + i) % SHARDS])
     }
@@ -154,19 +177,43 @@ mod tests {
         (ours, listener.accept().await.unwrap().0)
     }
 
+    /// Puts with a permit to spare.
+    fn put(pool: &Pool, stream: TcpStream, now: Instant) {
+        pool.put(stream, now, &Arc::new(FairPermits::new(1)), &"app".into());
+    }
+
+    #[tokio::test]
+    async fn the_pools_of_one_owner_leave_room_for_others() {
+        let permits = Arc::new(FairPermits::new(2));
+        let (first, second) = (Pool::default(), Pool::default());
+        let now = Instant::now();
+        let is_kept = async |pool: &Pool, owner: &str| {
+            let (ours, _theirs) = pair().await;
+            pool.put(ours, now, &permits, &owner.into());
+            pool.take(now, true).is_some()
+        };
+        assert!(is_kept(&first, "a").await);
+        assert!(is_kept(&first, "a").await, "the permit is used again");
+        assert!(!is_kept(&second, "a").await);
+        assert!(is_kept(&second, "b").await);
+        first.sweep(now);
+        second.clear();
+        assert!(is_kept(&second, "a").await);
+    }
+
     #[tokio::test]
     async fn a_connection_is_used_again_until_it_is_too_old() {
         let pool = Pool::default();
         let now = Instant::now();
         let (ours, _theirs) = pair().await;
         let addr = ours.local_addr().unwrap();
-        pool.put(ours, now);
+        put(&pool, ours, now);
         let again = pool.take(now, false).unwrap();
         assert_eq!(again.local_addr().unwrap(), addr);
         assert!(pool.take(now, true).is_none());
-        pool.put(again, now);
+        put(&pool, again, now);
         assert!(pool.take(now + SAFE_IDLE, false).is_none());
-        pool.put(pool.take(now + SAFE_IDLE, true).unwrap(), now);
+        put(&pool, pool.take(now + SAFE_IDLE, true).unwrap(), now);
         assert!(pool.take(now + IDLE_TIMEOUT, true).is_none());
     }
 
@@ -177,7 +224,7 @@ mod tests {
             let (ours, theirs) = pair().await;
             drop(theirs);
             ours.readable().await.unwrap();
-            pool.put(ours, Instant::now());
+            put(&pool, ours, Instant::now());
             assert!(pool.take(Instant::now(), may_repeat).is_none());
         }
     }
@@ -190,14 +237,19 @@ mod tests {
         for _ in 0..=MAX_IDLE {
             let (ours, theirs) = pair().await;
             others.push(theirs);
-            pool.put(ours, now);
+            put(&pool, ours, now);
         }
-        let count = || pool.shards.iter().map(|s| s.lock().len()).sum::<usize>();
+        let count = || {
+            pool.shards
+                .iter()
+                .map(|s| s.lock().idle.len())
+                .sum::<usize>()
+        };
         assert_eq!(count(), MAX_IDLE);
         pool.sweep(now + IDLE_TIMEOUT);
         assert_eq!(count(), 0);
         pool.close();
-        pool.put(pair().await.0, now);
+        put(&pool, pair().await.0, now);
         assert_eq!(count(), 0);
     }
 }

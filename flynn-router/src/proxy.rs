@@ -32,8 +32,7 @@ use std::{sync::Arc, time::Duration};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use tokio::sync::{Semaphore, watch};
 
-use self::permits::FairPermits;
-pub(crate) use self::permits::OpenRequests;
+pub(crate) use self::permits::{FairPermit, FairPermits, OpenRequests};
 use crate::{
     Network,
     access_log::AccessLog,
@@ -42,6 +41,7 @@ use crate::{
     filter::RouteFilters,
     limits::Limits,
     monitor::{KnownRoute, RouteService},
+    pool::MAX_IDLE,
     service::Service,
     stats::Counters,
     table::RouteTable,
@@ -73,6 +73,8 @@ pub(crate) struct Proxy {
     pub(crate) udp_permits: Arc<FairPermits>,
     /// The connections among `raw_permits`, by the client's address, as in `client_permits`.
     pub(crate) raw_client_permits: Arc<FairPermits>,
+    /// One permit for each idle HTTP/1 connection to a backend, so that these cannot use up the router's files.
+    pub(crate) idle_permits: Arc<FairPermits>,
     pub(crate) challenges: Arc<Challenges>,
     /// The networks of proxies whose `X-Forwarded-*` headers are believed.
     pub(crate) trusted: Vec<Network>,
@@ -97,6 +99,7 @@ impl Proxy {
             raw_permits: Arc::new(FairPermits::new(raw)),
             udp_permits: Arc::new(FairPermits::new(raw - raw / 4)),
             raw_client_permits: Arc::new(FairPermits::for_addresses(raw)),
+            idle_permits: Arc::new(FairPermits::new(raw.max(2 * MAX_IDLE))),
             table: ArcSwap::default(),
             is_ready: watch::Sender::new(false),
             limits,
@@ -137,6 +140,8 @@ pub(crate) struct HttpTarget {
     pub(crate) own: RouteService,
     /// The `parent_ref` of the route, for the access log.
     pub(crate) parent: String,
+    /// Whose share of the idle connections it uses, as in [`RawTarget`].
+    pub(crate) owner: Arc<str>,
     /// Shared by all HTTP routes of its owner.
     pub(crate) open_requests: Arc<OpenRequests>,
     pub(crate) leader: bool,

@@ -387,7 +387,7 @@ impl Exchange {
                         if !is_old || is_large {
                             backend.limit_unacknowledged(true);
                         }
-                        backend.keep(&endpoint);
+                        backend.keep(&self.proxy, &endpoint, &target.owner);
                     }
                     return match client_stays {
                         true => Next::Request,

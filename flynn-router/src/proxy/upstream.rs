@@ -4,6 +4,7 @@ use std::{
     future::poll_fn,
     io,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll},
 };
 
@@ -81,9 +82,12 @@ impl Upstream {
     }
 
     /// Keeps the connection for the next request.
-    pub(super) fn keep(self, endpoint: &Endpoint) {
+    pub(super) fn keep(self, proxy: &Proxy, endpoint: &Endpoint, owner: &Arc<str>) {
         match self {
-            Self::H1(stream) => endpoint.pool().put(stream, Instant::now()),
+            Self::H1(stream) => {
+                let pool = endpoint.pool();
+                pool.put(stream, Instant::now(), &proxy.idle_permits, owner);
+            }
             // The connection never left its pool.
             Self::H2(_) => {}
         }

@@ -174,6 +174,7 @@ impl Follower {
         HttpTarget {
             own: known[0].via.clone(),
             parent: route.parent_ref.clone(),
+            owner: owner(route).into(),
             open_requests: Arc::clone(&self.open_requests[owner(route)]),
             leader: route.leader,
             sticky: rule.sticky,

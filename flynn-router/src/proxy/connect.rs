@@ -2,7 +2,7 @@
 
 use std::{io, net::SocketAddr, time::Duration};
 
-use rustix::net::sockopt;
+use rustix::{io::Errno, net::sockopt};
 use tokio::{
     net::TcpStream,
     time::{Instant, timeout},
@@ -25,12 +25,20 @@ pub(super) async fn connect(proxy: &Proxy, endpoint: &Endpoint) -> io::Result<Tc
         Err(error) => {
             let (id, addr) = (endpoint.id(), endpoint.addr());
             tracing::debug!(%id, %addr, %error, "a backend could not be connected to");
-            if endpoint.refused(Instant::now()) {
+            if !is_own_shortage(error) && endpoint.refused(Instant::now()) {
                 proxy.counters.ejections.add();
             }
         }
     }
     result
+}
+
+/// Has the router itself run out of files or memory? That says nothing about the backend.
+pub(super) fn is_own_shortage(error: &io::Error) -> bool {
+    matches!(
+        Errno::from_io_error(error),
+        Some(Errno::MFILE | Errno::NFILE | Errno::NOBUFS | Errno::NOMEM)
+    )
 }
 
 async fn open(addr: SocketAddr) -> io::Result<TcpStream> {
@@ -49,4 +57,16 @@ pub(super) fn make_tunnel(stream: &TcpStream) {
     // The connection works without these.
     let _ = sockopt::set_tcp_keepidle(stream, Duration::from_secs(10));
     let _ = sockopt::set_tcp_keepintvl(stream, Duration::from_secs(2));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lack_of_files_is_not_the_fault_of_the_backend() {
+        assert!(is_own_shortage(&Errno::MFILE.into()));
+        assert!(!is_own_shortage(&Errno::CONNREFUSED.into()));
+        assert!(!is_own_shortage(&io::ErrorKind::TimedOut.into()));
+    }
 }

@@ -110,7 +110,9 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, target: Arc<ArcSwap<RawTarget>>, so
                         let (id, addr) = (endpoint.id(), endpoint.addr());
                         tracing::debug!(%id, %addr, %error, "a backend takes no datagrams");
                         // A datagram that is too large says nothing of the backend.
-                        if error.raw_os_error() != Some(Errno::MSGSIZE.raw_os_error()) {
+                        if error.raw_os_error() != Some(Errno::MSGSIZE.raw_os_error())
+                            && !super::connect::is_own_shortage(&error)
+                        {
                             endpoint.refused(Instant::now());
                         }
                     }

@@ -8,6 +8,7 @@ mod budgets;
 mod checker;
 mod clusters;
 mod cron;
+mod cut_off;
 mod draining;
 mod drivers;
 mod fixture;

@@ -97,7 +97,7 @@ impl Assigned {
                 let statuses: HashMap<JobId, JobStatus> =
                     statuses.iter().filter_map(read_status).collect();
                 if revision.0 < given {
-                    self.check_current(&entries).await?;
+                    check_current(self.backend.as_ref(), &self.host, &entries).await?;
                 }
                 self.read_specs(entries.iter().collect()).await?;
                 self.jobs.clear();
@@ -132,19 +132,6 @@ impl Assigned {
         }
         self.specs.retain(|_, spec| Arc::strong_count(spec) > 1);
         Ok(())
-    }
-
-    /// Tells a restored store from a member that is cut off. The old state of the latter would make the host stop its newer jobs.
-    async fn check_current(&self, entries: &[Entry]) -> flynn_discovery::Result<()> {
-        let current = list_all(self.backend.as_ref(), &CellKey::jobs_of(&self.host)).await?;
-        let version = |entry: &Entry| entry.version;
-        if current.iter().map(version).eq(entries.iter().map(version)) {
-            return Ok(());
-        }
-        Err(StoreError::Unavailable {
-            backend: self.backend.name(),
-            why: "the watch began with an old state".to_owned(),
-        })
     }
 
     fn put(&mut self, entry: &Entry, statuses: &HashMap<JobId, JobStatus>) {
@@ -205,6 +192,23 @@ impl Assigned {
         }
         Ok(())
     }
+}
+
+/// Tells a restored store from a member that is cut off. The old state of the latter would make the host stop its newer jobs.
+async fn check_current(
+    backend: &dyn Backend,
+    host: &HostId,
+    entries: &[Entry],
+) -> flynn_discovery::Result<()> {
+    let current = list_all(backend, &CellKey::jobs_of(host)).await?;
+    let version = |entry: &Entry| entry.version;
+    if current.iter().map(version).eq(entries.iter().map(version)) {
+        return Ok(());
+    }
+    Err(StoreError::Unavailable {
+        backend: backend.name(),
+        why: "the watch began with an old state".to_owned(),
+    })
 }
 
 /// A store that was emptied, or replaced by another, must not end all jobs of a cell.

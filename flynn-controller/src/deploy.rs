@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::strategy::STRATEGIES;
 pub(crate) use self::{
-    observe::{JobFailure, Observed, UpSince, irreplaceable_types, observe},
+    observe::{JobFailure, Observed, UpSince, irreplaceable_types, observe, stranded_omni},
     strategy::{CANARY, DeployStrategy, ONE_DOWN_ONE_UP, merged},
 };
 use crate::model::{Counts, Deployment, ProcessType};
@@ -244,7 +244,9 @@ impl Rollout {
         counts.iter().filter_map(move |(name, count)| {
             let state = observed.new.get(name);
             let count = *count.min(&most);
-            let wanted = count.saturating_mul(state.map_or(1, |s| s.per_count));
+            // While no host takes jobs, a type that runs on all would be complete without any.
+            let least = observed.old.get(name).map_or(0, |old| old.up.min(1));
+            let wanted = count.saturating_mul(state.map_or(1, |s| s.per_count).max(least));
             (state.map_or(0, |s| s.up) < wanted).then_some((name.as_str(), wanted))
         })
     }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use flynn_sched::{
-    ClusterState, GroupStatus, Job, JobId, Phase,
+    ClusterState, GroupId, GroupStatus, Job, JobId, Phase,
     placement::{HostState, Need, Obstacle, obstacle},
     spec::CheckKind,
 };
@@ -141,7 +141,8 @@ pub(crate) fn observe(
     observed
 }
 
-/// The process types that have a running job whose volume is on a host that takes no new jobs, each with a sentence that says so.
+/// The process types that have a running job whose successor no host would take, each with a sentence that says why: its volume is
+/// on a host that takes no new jobs, or no host takes any.
 pub(crate) fn irreplaceable_types(
     state: &ClusterState,
     app: &App,
@@ -149,20 +150,23 @@ pub(crate) fn irreplaceable_types(
 ) -> BTreeMap<String, String> {
     let closed = |name: &String| {
         let group = group_id(&app.id, &release.id, name).ok()?;
-        let jobs = state.jobs_of(&group).filter(|job| {
-            job.status.phase == Phase::Up
-                && !job.is_stopping
-                && job.spec.volumes.iter().any(|it| it.host.is_some())
-        });
-        let mut hosts = jobs.filter_map(|job| state.host(&job.host).map(|it| &it.host));
-        let host = hosts.find(|it| it.is_draining || it.unhealthy.is_some())?;
+        let has_volume = |job: &Job| job.spec.volumes.iter().any(|it| it.host.is_some());
+        let is_any_open = state.hosts().any(HostState::is_schedulable);
+        let mut jobs = serving(state, &group).filter(|(job, _)| has_volume(job) || !is_any_open);
+        let (job, host) =
+            jobs.find(|(_, it)| it.host.is_draining || it.host.unhealthy.is_some())?;
+        let host = &host.host;
         let id = &host.id;
         let cause = match &host.unhealthy {
             Some(why) => format!("takes no new jobs: {why}"),
             None => format!("drains: an admin ends that with `flynn-host undrain {id}`"),
         };
+        let place = match has_volume(job) {
+            true => "its volume is on",
+            false => "no other host could take it from",
+        };
         let why = format!(
-            "`{name}` of {} cannot be replaced, because its volume is on {id}, which {cause}",
+            "`{name}` of {} cannot be replaced, because {place} {id}, which {cause}",
             app.name
         );
         Some((name.clone(), why))
@@ -170,6 +174,33 @@ pub(crate) fn irreplaceable_types(
     // The platform's databases have copies on other hosts.
     let names = release.processes.keys().filter(|_| !app.is_system());
     names.filter_map(closed).collect()
+}
+
+/// Why a deployment would leave a host without its job of a type that runs on all, such as a router: that host is unhealthy.
+pub(crate) fn stranded_omni(state: &ClusterState, app: &App, release: &Release) -> Option<String> {
+    let mut omni = release.processes.iter().filter(|(_, process)| process.omni);
+    omni.find_map(|(name, _)| {
+        let group = group_id(&app.id, &release.id, name).ok()?;
+        let live = serving(state, &group).filter(|(job, _)| !is_lost(state, job));
+ let mut hosts = live.map(|(_, it)| &it.host);
+        let host = hosts.find(|it| it.unhealthy.is_some() && !it.is_draining)?;
+        let (id, why) = (&host.id, host.unhealthy.as_ref()?);
+        Some(format!(
+            "`{name}` of {} would stop on {id} and not be replaced, because that host takes no new jobs: {why}. Mend that first, or have an admin type `flynn-host drain {id}`",
+            app.name
+        ))
+    })
+}
+
+/// The jobs of a group that are up and stay, with their hosts.
+fn serving<'s>(
+    state: &'s ClusterState,
+    group: &'s GroupId,
+) -> impl Iterator<Item = (&'s Arc<Job>, &'s HostState)> {
+    let up = state
+        .jobs_of(group)
+        .filter(|job| job.status.phase == Phase::Up && !job.is_stopping);
+    up.filter_map(|job| Some((job, state.host(&job.host)?)))
 }
 
 fn types(

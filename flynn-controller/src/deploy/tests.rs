@@ -53,6 +53,16 @@ fn begun(goal: &Counts) -> Rollout {
 }
 
 #[test]
+fn a_type_on_all_hosts_keeps_its_old_jobs_while_no_host_takes_new_ones() {
+    let goal = counts(&[("edge", 1)]);
+    let (mut rollout, mut observed) = (begun(&goal), Observed::default());
+    (observed.old, observed.new) = (seen(&[("edge", 1)]), seen(&[("edge", 0)]));
+    observed.new.get_mut("edge").unwrap().per_count = 0;
+    let mut step = || rollout.step(plan(AllAtOnce, &goal), 0, &observed);
+    assert_eq!([step(), step()], [Action::Scale, Action::WakeAt(120_000)]);
+}
+
+#[test]
 fn one_by_one_moves_job_by_job_in_the_order_of_types() {
     let goal = counts(&[("web", 2), ("clock", 1)]);
     let mut rollout = begun(&goal);

@@ -7,8 +7,8 @@ use super::{
 };
 use crate::{
     Error, Result,
-    deploy::{ONE_DOWN_ONE_UP, irreplaceable_types, merged},
-    model::{Deployment, NewDeployment, Role, TeamUsage},
+    deploy::{ONE_DOWN_ONE_UP, irreplaceable_types, merged, stranded_omni},
+    model::{Deployment, NewDeployment, Release, Role, TeamUsage},
     store::{check_base, check_types},
 };
 
@@ -65,9 +65,16 @@ impl Platform {
             wanted.processes.clone_from(&new.processes);
         }
         let state = self.cluster.snapshot().await?;
+        let old = match self.current_release(&app.id).await {
+            // A deployment is how a damaged release is replaced.
+            Err(error) if !error.is_transient() => Release::default(),
+            found => found?.unwrap_or_default(),
+        };
+        if let Some(why) = stranded_omni(&state, &app, &old) {
+            return Err(Error::Conflict { why });
+        }
         if app.strategy == ONE_DOWN_ONE_UP {
             // The rollout would fail, too, but only after the release command.
-            let old = self.current_release(&app.id).await?.unwrap_or_default();
             let closed = irreplaceable_types(&state, &app, &old);
             if let Some(why) = wanted.processes.keys().find_map(|it| closed.get(it)) {
                 return Err(Error::refused(why.clone()));

@@ -1,10 +1,10 @@
-//! While the host of a volume takes no new jobs, the job that has the volume is not stopped for another release.
+//! A job is not stopped for another release while no host would take its successor, as when the host of its volume takes no new jobs.
 
 use std::sync::Arc;
 
 use flynn_controller::{
     Running,
-    model::{ProcessType, Release, ScaleRequest},
+    model::{App, ProcessType, Release, ScaleRequest},
 };
 use flynn_sched::{Cluster as _, HostId, HostLink as _, JobStatus, Phase, cluster::Membership};
 
@@ -12,7 +12,7 @@ use super::data;
 use crate::{
     databases::{Databases, for_app, postgres},
     deploy::ended,
-    world::{World, a_host, scale_to, up},
+    world::{World, a_host, release_of, scale_to, up},
 };
 
 /// The app `blog` with a volume, and its one job on a host that the test plays.
@@ -26,15 +26,42 @@ struct Blog {
 
 impl Blog {
     async fn start() -> Self {
+        Self::start_as(async |world| {
+            let release = world.blog(0).await;
+            let volume = world.platform.add_volume("blog", data("/data", ""));
+            volume.await.unwrap();
+            release
+        })
+        .await
+    }
+
+    /// Without a volume.
+    async fn start_with(strategy: &str, omni: bool) -> Self {
+        Self::start_as(async |world| {
+            let mut app = App::named("blog");
+            strategy.clone_into(&mut app.strategy);
+            let app = world.platform.create_app(app).await.unwrap();
+            let mut release = release_of(&app, "ok");
+            release.processes.get_mut("web").unwrap().omni = omni;
+            let release = world.platform.create_release(release).await.unwrap();
+            world
+                .platform
+                .set_release("blog", &release.id)
+                .await
+                .unwrap();
+            release
+        })
+        .await
+    }
+
+    async fn start_as(make: impl AsyncFnOnce(&World) -> Release) -> Self {
         let world = World::with_hosts(0).await;
         let host = HostId::parse("host0").unwrap();
         let membership = world.cluster.join(a_host(&host)).await.unwrap();
         world
             .until("it joined", |it| it.host(&host).is_some())
             .await;
-        let release = world.blog(0).await;
-        let volume = world.platform.add_volume("blog", data("/data", ""));
-        volume.await.unwrap();
+        let release = make(&world).await;
         world.platform.scale(scale_to(&release, 1)).await.unwrap();
         let blog = Self {
             _controller: world.controller(),
@@ -104,6 +131,20 @@ async fn a_deployment_is_refused() {
     }
     blog.set_host(false, None).await;
     platform.deploy("blog", &next).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_deployment_is_refused_if_it_would_stop_a_job_without_a_volume_for_good() {
+    for (strategy, omni, why) in [
+        ("all-at-once", true, "would stop on host0"),
+        ("one-down-one-up", false, "no other host could take it"),
+    ] {
+        let blog = Blog::start_with(strategy, omni).await;
+        blog.set_host(false, Some("full")).await;
+        let next = blog.next_release().await;
+        let error = blog.world.platform.deploy("blog", &next).await.unwrap_err();
+        assert!(error.to_string().contains(why), "{error}");
+    }
 }
 
 /// Otherwise the jobs would restart when the host is undrained.

@@ -202,22 +202,14 @@ impl Deployer {
                 .await;
         }
         console.line("=====> Application deployed").await;
-        if deployment.processes.values().any(|count| *count > 0) {
-            let is_idle = |name: &String| {
-                let was_there = current
-                    .is_none_or(|it| it.processes.is_empty() || it.processes.contains_key(name));
-                let is_counted =
-                    scale.contains_key(name) || deployment.processes.contains_key(name);
-                !was_there && !is_counted && ProcessType::is_scaled(name)
-            };
-            for name in release.processes.keys().filter(|name| is_idle(name)) {
-                let command = format!("flynn -a {} scale {name}=1", app.name);
-                console
-                    .line(format!(
-                        "-----> {name} is new and has no jobs: start one with `{command}`"
-                    ))
-                    .await;
+        if let Some(current) =
+            current.filter(|it| it.processes.keys().any(|name| ProcessType::is_scaled(name)))
+        {
+            for line in idle_types(app, current, release, &deployment.processes, scale) {
+                console.line(line).await;
             }
+        }
+        if deployment.processes.values().any(|count| *count > 0) {
             self.routers.say_where(app, release, console).await;
         } else {
             let types = release.processes.keys().map(String::as_str);
@@ -375,6 +367,38 @@ impl Deployer {
         let log = timeout(LOG_TIMEOUT, own.try_collect());
         log.await.ok()?.ok()
     }
+}
+
+/// A line for each process type that `release` adds to `current`, and that gets no jobs from the deployment's `counts` or from the
+/// `scale` of `flynn.toml`.
+fn idle_types(
+    app: &App,
+    current: &Release,
+    release: &Release,
+    counts: &Counts,
+    scale: &Counts,
+) -> Vec<String> {
+    let app = &app.name;
+    let line = |name: &String| {
+        let command = format!("flynn -a {app} scale {name}=1");
+        match counts.get(name) {
+            None if !scale.contains_key(name) => Some(format!(
+                "-----> {name} is new and has no jobs: start one with `{command}`"
+            )),
+            Some(0) => Some(format!(
+                " !     {name} is back without jobs, and without the variables and limits that it may have had: set those with `flynn -a {app} env -t {name} set` and `flynn -a {app} limit set {name}`, then start a job with `{command}`"
+            )),
+            _ => None,
+        }
+    };
+    let is_added =
+        |name: &&String| ProcessType::is_scaled(name) && !current.processes.contains_key(*name);
+    release
+        .processes
+        .keys()
+        .filter(is_added)
+        .filter_map(line)
+        .collect()
 }
 
 /// Shows a line that a job wrote.

@@ -57,7 +57,7 @@ impl Platform {
         let admission = self.lock_quota(&app).await?;
         // Before the counts are read: those of an open deployment can go up again.
         self.store.check_not_deploying(&app).await?;
-        let mut wanted = self.store.next_formation(&app).await?;
+        let mut wanted = self.store.next_formation(&app, &release).await?;
         wanted.processes.retain(|name, _| release.has_scaled(name));
         // A release that has served may always come back with the present counts.
         let is_back = release.served_at.is_some() && !wanted.processes.is_empty();

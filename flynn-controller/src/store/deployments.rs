@@ -75,7 +75,7 @@ impl Store {
                 txn.unchanged_or_absent(&formation_key(&app.id, current)?, old.as_ref());
             }
             let present = old.as_ref().map(|old| old.value.clone());
-            let next = self.next_formation(app).await?;
+            let next = self.next_formation(app, &release.value).await?;
             let running = self.release(app.release.as_deref().unwrap_or_default());
             let running = running.await?;
             let checks = self.checks(app, running.as_ref(), &release.value).await?;
@@ -202,8 +202,9 @@ impl Store {
     }
 
     /// What the next release of an app is to run: the present formation, with the counts and tags that other process
-    /// types had when a release last had them. Those of an app that is stopped stay stopped.
-    pub(crate) async fn next_formation(&self, app: &App) -> Result<Formation> {
+    /// types had when a release last had them. Those of an app that is stopped stay stopped. So does a type that comes back in
+    /// a new `release` without its own variables: its jobs would use the app's instead, such as another database.
+    pub(crate) async fn next_formation(&self, app: &App, release: &Release) -> Result<Formation> {
         let current = app.release.as_deref().unwrap_or_default();
         let Some(mut next) = self.formation(&app.id, current).await? else {
             return Ok(Formation::default());
@@ -223,11 +224,26 @@ impl Store {
                     let tags = past.tags.get_key_value(missing.key());
                     next.tags
                         .extend(tags.map(|(name, tags)| (name.clone(), tags.clone())));
-                    missing.insert(if is_stopped { 0 } else { count });
+                    let stays_stopped = is_stopped
+                        || self
+                            .loses_variables(missing.key(), &past.release, release)
+                            .await?;
+                    missing.insert(if stays_stopped { 0 } else { count });
                 }
             }
         }
         Ok(next)
+    }
+
+    /// Had a process type variables of its own in the release with the id `past`, and has none in `new`?
+    async fn loses_variables(&self, name: &str, past: &str, new: &Release) -> Result<bool> {
+        let has_variables = |it: &Release| it.processes.get(name).map(|own| !own.env.is_empty());
+        // A release that has served is known to work as it is.
+        if new.served_at.is_some() || has_variables(new) != Some(false) {
+            return Ok(false);
+        }
+        let past = self.release(past).await?;
+        Ok(past.as_ref().and_then(has_variables) == Some(true))
     }
 
     /// Adds to `txn` that deployments which ended long ago are forgotten.

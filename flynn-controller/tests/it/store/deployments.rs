@@ -236,6 +236,39 @@ async fn a_process_type_that_comes_back_has_its_count_and_tags_again() {
     assert_eq!(back.tags, ssd);
 }
 
+#[tokio::test]
+async fn a_process_type_that_comes_back_without_its_variables_has_no_jobs() {
+    for (env, count) in [([].into(), 0), ([("QUEUE", "mail")].into(), 3)] {
+        let store = store();
+        let app = an_app(&store, "blog").await;
+        let first = a_release(&store, &app).await;
+        let next = async |env: Option<flynn_controller::model::Env>| {
+            let mut release = Release {
+                id: new_id(),
+                ..first.clone()
+            };
+            match env {
+                Some(env) => release.processes.get_mut("worker").unwrap().env = env,
+                None => release.processes.retain(|name, _| name == "web"),
+            }
+            store.create_release(release).await.unwrap()
+        };
+        let with = next(Some([("QUEUE", "mail")].into())).await;
+        deploy(&store, &with).await.unwrap();
+        let scale = to(&with, &[("web", 2), ("worker", 3)]);
+        store.scale(scale).await.unwrap();
+        let without = deploy(&store, &next(None).await).await.unwrap();
+        let (claim, record) = claimed(&store, &without).await;
+        let mut record = half_way(&record);
+        advance(&store, &claim, record.clone()).await.unwrap();
+        record.deployment.status = DeploymentStatus::Complete;
+        record.rollout.steps += 1;
+        advance(&store, &claim, record).await.unwrap();
+        let back = deploy(&store, &next(Some(env)).await).await.unwrap();
+        assert_eq!(back.processes, counts(&[("web", 1), ("worker", count)]));
+    }
+}
+
 /// With the message existing clients know, and the command that ends the first one.
 #[tokio::test]
 async fn only_one_deployment_of_an_app_runs() {

@@ -136,11 +136,8 @@ impl Rollback {
                 ));
             }
         }
-        let names = release.env.keys().chain(current.env.keys());
-        let changed = names.filter(|it| release.env.get(*it) != current.env.get(*it));
-        let changed: BTreeSet<_> = changed.map(String::as_str).collect();
+        let changed = changed_variables(current, &release).join(", ");
         if !changed.is_empty() {
-            let changed = Vec::from_iter(changed).join(", ");
             warnings.push(format!(
                 "Going back to {name} also changes the variables {changed}."
             ));
@@ -207,6 +204,27 @@ impl Rollback {
     }
 }
 
+/// The variables that differ between two releases: first the app's, then those of process types, as `TOKEN of worker`.
+fn changed_variables(from: &Release, to: &Release) -> Vec<String> {
+    let differing = |from: &Env, to: &Env| -> BTreeSet<String> {
+        let names = from.keys().chain(to.keys());
+        names
+            .filter(|it| from.get(*it) != to.get(*it))
+            .cloned()
+            .collect()
+    };
+    let mut changed = Vec::from_iter(differing(&from.env, &to.env));
+    let types: BTreeSet<_> = from.processes.keys().chain(to.processes.keys()).collect();
+    let none = Env::default();
+    for name in types {
+        let [before, after] =
+            [from, to].map(|it| it.processes.get(name).map_or(&none, |own| &own.env));
+        let own = differing(before, after).into_iter();
+        changed.extend(own.map(|variable| format!("{variable} of {name}")));
+    }
+    changed
+}
+
 /// The names of the app's own secrets in a release, without those of its databases.
 fn secrets<'r>(app: &App, release: &'r Release) -> BTreeSet<&'r str> {
     let variables = release.envs().flat_map(|env| env.iter());
@@ -235,3 +253,27 @@ fn way_back_to(database: &Resource, app: &str, left: &Release, now: &Release) ->
 
 /// How often a change is begun again because another release became the current one.
 const MAX_ATTEMPTS: u32 = 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rollback_names_the_variables_of_process_types_that_it_changes() {
+        let release = |value: &str| {
+            let worker = ProcessType {
+                env: [("QUEUE", "mail"), ("TOKEN", value)].into(),
+                ..ProcessType::default()
+            };
+            Release {
+                id: value.to_owned(),
+                env: [("MODE", value)].into(),
+                processes: [("worker".to_owned(), worker)].into(),
+                ..Release::default()
+            }
+        };
+        let rollback = Rollback::new(&App::named("shop"), &release("v2"), &release("v1"), &[]);
+        let warning = "Going back to v1 also changes the variables MODE, TOKEN of worker.";
+        assert_eq!(rollback.warnings(), [warning]);
+    }
+}

@@ -97,13 +97,16 @@ impl Resource {
         self.kept_until().is_none_or(|until| now < until)
     }
 
-    /// Adds its variables to those of an app. Where the app has another value already, the variable gets the resource's
-    /// name in front: `SHOP_CACHE_REDIS_URL`.
+    /// Adds its variables to those of an app. If the app has another value for any of them, all that it lacks get the resource's
+    /// name in front: `SHOP_CACHE_REDIS_URL`. Otherwise a client would combine the host of one database with the port of another.
     pub fn add_to(&self, env: &mut Env) {
         self.update_password(env);
+        let is_any_taken = self
+            .env
+            .iter()
+            .any(|(name, value)| env.get(name).is_some_and(|other| other != value));
         for (name, value) in self.env.iter() {
-            let is_taken = env.get(name).is_some_and(|other| other != value);
-            let name = if is_taken {
+            let name = if is_any_taken && env.get(name) != Some(value) {
                 self.own(name)
             } else {
                 name.clone()
@@ -331,5 +334,27 @@ mod tests {
             database.update_password(&mut env);
             assert_eq!(env, url("mongodb://:new@host/db?replicaSet=flynn&w=1"));
         }
+    }
+
+    #[test]
+    fn no_variable_of_a_database_mixes_with_those_of_another() {
+        let database = Resource {
+            name: "own".to_owned(),
+            env: [("DATABASE_URL", "postgres://own"), ("PGPORT", "1114")].into(),
+            ..Resource::default()
+        };
+        let external = Env::from([("DATABASE_URL", "postgres://external")]);
+        let both = Env::from([
+            ("DATABASE_URL", "postgres://external"),
+            ("OWN_DATABASE_URL", "postgres://own"),
+            ("OWN_PGPORT", "1114"),
+        ]);
+        let mut env = external.clone();
+        for _ in 0..2 {
+            database.add_to(&mut env);
+            assert_eq!(env, both);
+        }
+        database.take_from(&mut env, &[]);
+        assert_eq!(env, external);
     }
 }

@@ -294,7 +294,7 @@ impl Pipeline {
             settings.change(&mut release, is_trusted)?;
             for chosen in &databases {
                 if let Some(database) = known.iter().find(|it| it.id == chosen.id) {
-                    database.add_to(&mut release.env);
+                    give_database(database, &mut release);
                 }
             }
             Ok(release)
@@ -351,11 +351,11 @@ impl Pipeline {
             };
             let made = controller.add_resource(kind, &new).await;
             let made = made.map_err(|e| Error::upstream("the database could not be made", e))?;
-            let mut env = self.current_release(app).await?.unwrap_or_default().env;
+            let mut release = self.current_release(app).await?.unwrap_or_default();
             for database in databases.iter().chain([&made]) {
-                database.add_to(&mut env);
+                give_database(database, &mut release);
             }
-            if let Some(name) = made.url_variable(&env) {
+            if let Some(name) = made.url_variable(&release.env) {
                 let line = format!("       The app finds it at ${name}");
                 console.line(line).await;
             }
@@ -583,6 +583,15 @@ fn choose_database<'r>(databases: &[&'r Resource], release: &Release) -> Option<
         .min_by_key(|it| (!it.is_used_by(release), it.created_at))
 }
 
+/// Adds the variables of a database. A release that uses it already only gets the present password: its user has chosen the variables.
+fn give_database(database: &Resource, release: &mut Release) {
+    if database.is_used_by(release) {
+        database.update_password(&mut release.env);
+    } else {
+        database.add_to(&mut release.env);
+    }
+}
+
 /// Makes the release of an artifact, by its id, after an app's current one, with the app's databases as they are now.
 type Next<'a> =
     dyn Fn(&App, Option<&Release>, &str, &[Resource]) -> Result<Release> + Send + Sync + 'a;
@@ -618,6 +627,25 @@ mod tests {
         assert_eq!(choose_database(&[&new, &old], &release), Some(&new));
         old.add_to(&mut release.env);
         assert_eq!(choose_database(&[&new, &old], &release), Some(&old));
+    }
+
+    #[test]
+    fn a_push_changes_only_the_password_of_a_database_in_use() {
+        let database = Resource {
+            name: "other".to_owned(),
+            env: [("DATABASE_URL", "postgres://:new@db"), ("PGPORT", "1114")].into(),
+            former_envs: vec![[("DATABASE_URL", "postgres://:old@db")].into()],
+            ..Resource::default()
+        };
+        let mut release = Release::default();
+        give_database(&database, &mut release);
+        assert_eq!(release.env, database.env);
+        release.env = [("OTHER_DATABASE_URL", "postgres://:old@db")].into();
+        give_database(&database, &mut release);
+        assert_eq!(
+            release.env,
+            [("OTHER_DATABASE_URL", "postgres://:new@db")].into()
+        );
     }
 
     #[test]

@@ -33,16 +33,17 @@ pub(super) async fn run(context: &Context, name: &str, path: Option<&str>) -> Re
     deploy_change(context, |release| {
         let process = process_of(release, name)?;
         if process.ports.is_empty() && name == "web" {
-            // What the platform gives it when nothing is said.
+            if path == TCP {
+                // The platform checks that when nothing is said.
+                return Ok(());
+            }
+            // The port that the platform gives it, but without `kill_down`, as after a push: a path may fail on all jobs at once.
             process.ports.push(Port {
                 proto: "http".to_owned(),
                 service: Some(PortService {
                     name: web_service(&app),
                     create: true,
-                    check: Some(HealthCheck {
-                        kill_down: true,
-                        ..HealthCheck::default()
-                    }),
+                    check: Some(HealthCheck::default()),
                 }),
                 ..Port::default()
             });

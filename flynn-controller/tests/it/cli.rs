@@ -1,6 +1,7 @@
 //! The command `flynn` against the API.
 
 mod clusters;
+mod health;
 
 use std::{net::TcpListener, process::Output, sync::Arc};
 

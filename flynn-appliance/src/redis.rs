@@ -184,7 +184,8 @@ impl Redis {
                 "on {} ~* &* +@all -@admin -migrate +client|list -script +script|load +script|exists +script|flush +script|kill",
                 quoted(&format!(">{}", password.expose()))
             ),
-            None => "off".to_owned(),
+            // Nobody can log in as this user. But Redis 7 replays its log with this user's rights, and drops each transaction that they forbid.
+            None => "off ~* &* +@all".to_owned(),
         };
         let _ = write!(
             config,

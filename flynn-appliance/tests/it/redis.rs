@@ -38,11 +38,15 @@ impl Servers {
     }
 
     async fn server(&self, host: u8) -> Redis {
+        let server = self.without_clients(host).await;
+        server.with_clients(Secret::new("client"))
+    }
+
+    async fn without_clients(&self, host: u8) -> Redis {
         let process = u8::try_from(std::process::id() % 200).unwrap() + 20;
         let addr = ([127, process, self.subnet, host], 6379).into();
         let dir = self.dir.path().join(host.to_string());
         let server = Redis::new(dir, addr, Secret::new(SECRET)).unwrap();
-        let server = server.with_clients(Secret::new("client"));
         server.create().await.unwrap();
         server
     }
@@ -412,4 +416,23 @@ async fn a_slow_transfer_of_redis_may_use_the_whole_buffer() {
     let get = ["config", "get", "client-output-buffer-limit"];
     let limits = ask(&server, &[&login[..], &get[..]].concat());
     assert!(limits.contains(" 268435456 0 0 "), "{limits}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_redis_without_clients_keeps_transactions_over_a_restart_and_lets_no_client_in() {
+    let servers = Servers::new(80);
+    let server = servers.without_clients(1).await;
+    let as_member = |args: &[&str]| {
+        let login = ["--user", "flynn", "--pass", SECRET];
+        ask(&server, &[&login[..], args].concat())
+    };
+    server.lead(&Writes::Alone).await.unwrap();
+    // The log has the two writes of a script as a transaction.
+    let script = "redis.call('INCR', 'a') return redis.call('INCR', 'a')";
+    assert_eq!(as_member(&["eval", script, "0"]), "2");
+    server.stop(Stop::Cleanly).await.unwrap();
+    server.lead(&Writes::Alone).await.unwrap();
+    assert_eq!(as_member(&["get", "a"]), "2");
+    let refused = ask(&server, &["get", "a"]);
+    assert!(refused.contains("NOAUTH"), "{refused}");
 }

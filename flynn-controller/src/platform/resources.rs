@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use super::{
     PURGE_MARGIN, Platform,
     providers::{CREATION_DEADLINE, delete, is_refusal, provider_error},
+    quotas::Admission,
     secrets::unsealed,
 };
 use crate::{
@@ -27,6 +28,9 @@ const MAX_ROTATIONS: usize = 64;
 
 /// The same for one team, or for one app without a team.
 const MAX_ROTATIONS_OF_TEAM: usize = 8;
+
+/// A team with a quota of databases gets no new one while it has more removed ones than this, or than its quota if that is larger.
+const MAX_REMOVED: u64 = 10;
 
 impl Platform {
     /// The databases of all apps, newest first, with those that can be restored.
@@ -228,12 +232,11 @@ impl Platform {
         }
         // A database that was begun for the same apps is counted already, and this request finishes it.
         let (found, is_begun) = self.store.name_resource(&wanted, is_named).await?;
-        let present = if is_begun { &*wanted.apps } else { &[] };
         // No servers start for a request that is refused. The team's other requests do not wait for them.
-        drop(self.admit_database(&wanted.apps, present).await?);
+        drop(self.admit_new_database(&wanted.apps, is_begun).await?);
         self.in_background().start_servers(&provider).await?;
         let client = self.client_of(&provider).await?;
-        let admissions = self.admit_database(&wanted.apps, present).await?;
+        let admissions = self.admit_new_database(&wanted.apps, is_begun).await?;
         let begun = match is_begun {
             // Another request may have finished it by now, and a new one was not admitted.
             true => found,
@@ -281,6 +284,41 @@ impl Platform {
             delete(&client, &needless).await?;
         }
         done
+    }
+
+    /// Admits a new database to the teams of `apps`, unless it was begun and so admitted before.
+    async fn admit_new_database(&self, apps: &[String], is_begun: bool) -> Result<Vec<Admission>> {
+        if is_begun {
+            return Ok(Vec::new());
+        }
+        let admissions = self.admit_database(apps, &[]).await?;
+        for app in apps {
+            if let Some(team) = self.current_place(&Place::app(app)).await?.team {
+                self.check_few_removed(&team).await?;
+            }
+        }
+        Ok(admissions)
+    }
+
+    /// Refuses a team that has too many removed databases. No quota counts them, but a Redis keeps its port and its memory until
+    /// it is purged.
+    async fn check_few_removed(&self, team: &str) -> Result<()> {
+        let Some(quota) = self.store.quota(team).await?.limits.databases else {
+            return Ok(());
+        };
+        let mut apps = self.store.apps().await?;
+        apps.extend(self.store.tombstones().await?.into_iter().map(|it| it.app));
+        apps.retain(|app| app.team.as_deref() == Some(team));
+        let (mut removed, now) = (self.store.resources().await?, Time::now());
+        removed.retain(|it| it.removed_at.is_some() && it.is_kept(now));
+        removed.retain(|it| apps.iter().any(|app| it.apps.contains(&app.id)));
+        let (count, most) = (removed.len() as u64, quota.max(MAX_REMOVED));
+        if count > most {
+            return Err(Error::refused(format!(
+                "team {team} has {count} removed databases that are not purged, and gets no new one while it has more than {most}; an admin of the team purges one with `flynn -a APP resource remove NAME --purge`, or those of a deleted app with `flynn -a APP delete --purge`"
+            )));
+        }
+        Ok(())
     }
 
     /// After an interrupted removal or addition, an app has a database without its variables. The empty `wanted` must not take

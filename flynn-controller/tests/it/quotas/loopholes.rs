@@ -4,11 +4,12 @@ use std::{sync::Arc, time::Duration};
 
 use flynn_controller::{
     Error,
-    model::{App, Cron, ProcessType, Release},
+    model::{App, Cron, ProcessType, Release, TeamLimits},
 };
 
 use super::{jobs, of_red};
 use crate::{
+    databases::{Databases, for_app, postgres},
     faulty::{Fault, Faulty},
     world::{World, release_of, scale_to},
 };
@@ -113,4 +114,41 @@ async fn jobs_of_a_cancelled_deployment_take_room_from_other_apps_only() {
     );
     platform.scale(scale_to(&current, 3)).await.unwrap();
     platform.deploy("shop", &failed.id).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_team_with_many_removed_databases_gets_no_new_one() {
+    let mut world = World::with_hosts(0).await;
+    let _controller = world.controller();
+    let user = world.user().await;
+    let platform = &world.platform;
+    let provider = postgres(&Arc::new(Databases::default()).serve().await);
+    platform.add_provider(provider).await.unwrap();
+    of_red(platform, "shop").await;
+    of_red(platform, "blog").await;
+    let set_quota = async |most: u64| {
+        let limits = TeamLimits {
+            databases: Some(most),
+            ..TeamLimits::default()
+        };
+        platform.put_quota("red", limits).await.unwrap();
+    };
+    let add = async |app: &str| platform.add_resource("postgres", for_app(app)).await;
+    set_quota(1).await;
+    add("blog").await.unwrap();
+    user.says("-a blog delete -y").await;
+    let mut last = String::new();
+    for _ in 0..10 {
+        last = add("shop").await.unwrap().id;
+        platform.remove_resource("postgres", &last).await.unwrap();
+    }
+    let refused = add("shop").await.unwrap_err().to_string();
+    assert!(refused.contains("has 11 removed databases"), "{refused}");
+
+    platform.purge_resource("postgres", &last).await.unwrap();
+    last = add("shop").await.unwrap().id;
+    platform.remove_resource("postgres", &last).await.unwrap();
+    add("shop").await.unwrap_err();
+    set_quota(11).await;
+    add("shop").await.unwrap();
 }

@@ -30,7 +30,7 @@ impl Store {
         Ok(self.find_app(&owner.value).await?.map(|app| app.value))
     }
 
-    /// Adds to `txn` that a service belongs to `app`. If it belongs to somebody else, the result says to whom.
+    /// Adds to `txn` that a service belongs to `app`. If it belongs to somebody else, the result says whether to the platform or to another app.
     pub(super) async fn plan_service_owner(
         &self,
         txn: &mut Txn,
@@ -49,10 +49,8 @@ impl Store {
         match self.read::<String>(&claim).await? {
             None => txn.expect(&claim, Condition::Absent).put(claim, &app.id),
             Some(owner) if owner.value == app.id => txn.unchanged(&owner),
-            Some(owner) => {
-                let name = self.find_app(&owner.value).await?.map(|app| app.value.name);
-                return Ok(Some(format!("app {}", name.unwrap_or(owner.value))));
-            }
+            // The caller may have no role for that app, so it is not named.
+            Some(_) => return Ok(Some("another app".to_owned())),
         };
         Ok(None)
     }

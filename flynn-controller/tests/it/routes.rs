@@ -171,7 +171,7 @@ async fn an_app_cannot_route_the_traffic_of_another_one() {
         .await
         .unwrap();
 
-    let foreign = "service must be one of app thief: shop-web belongs to app shop";
+    let foreign = "service must be one of app thief: shop-web belongs to another app";
     for new in [
         NewRoute::http("www.example.org", "shop-web"),
         NewRoute::tcp(None, "shop-web"),

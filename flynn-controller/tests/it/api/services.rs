@@ -34,7 +34,7 @@ async fn a_service_belongs_to_the_app_that_claimed_it_first_until_that_is_delete
             .await
             .unwrap_err()
             .to_string(),
-        "processes has a type admin-web with the service shop-admin-web, which belongs to app shop-admin: give the type another name"
+        "processes has a type admin-web with the service shop-admin-web, which belongs to another app: give the type another name"
     );
 
     let query = EventQuery::of("shop-admin").only(&[EventKind::AppDeletion]);
@@ -45,7 +45,7 @@ async fn a_service_belongs_to_the_app_that_claimed_it_first_until_that_is_delete
     let again = client.create_app(&App::named("shop-admin")).await;
     assert_eq!(
         again.unwrap_err().to_string(),
-        "name must be another one: the service shop-admin-web of an app called shop-admin belongs to app shop"
+        "name must be another one: the service shop-admin-web of an app called shop-admin belongs to another app"
     );
 }
 

@@ -223,11 +223,21 @@ impl Platform {
                     Some(owner) if owner.id == app.id => self.store.app(app_of(&route)).await?,
                     _ => None,
                 };
-                if other.is_some_and(|it| it.id != app.id && it.team.as_deref() != Some(team)) {
-                    let why = format!(
-                        "the route {} shares requests between {} and an app outside team {team}: end that first with `flynn route update ROUTE --no-split`",
-                        route.rule, app.name
-                    );
+                if let Some(other) = other
+                    && other.id != app.id
+                    && other.team.as_deref() != Some(team)
+                {
+                    let name = &app.name;
+                    let why = if app_of(&route) == app.id || self.role_for(&other).is_some() {
+                        format!(
+                            "the route {} shares requests between {name} and an app outside team {team}: end that first with `flynn route update ROUTE --no-split`",
+                            route.rule
+                        )
+                    } else {
+                        format!(
+                            "a route of an app that you do not see shares requests with {name}: ask an admin of the cluster to end that first with `flynn route update ROUTE --no-split`"
+                        )
+                    };
                     return Err(Error::Conflict { why });
                 }
             }

@@ -538,6 +538,26 @@ async fn a_split_has_few_shares_and_does_not_follow_an_app_to_another_team() {
 }
 
 #[tokio::test]
+async fn a_refused_move_names_no_route_that_the_caller_may_not_see() {
+    let mut world = World::with_hosts(0).await;
+    let url = world.serve(world.platform.clone()).await;
+    let client = |key: &str| Client::new(vec![url.clone()], Secret::new(key)).unwrap();
+    let admin = client(KEY);
+    let next = App {
+        team: crate::world::red(&world.platform).await,
+        ..App::named("next")
+    };
+    admin.create_app(&next).await.unwrap();
+    admin.create_app(&App::named("shop")).await.unwrap();
+    let route = sharing(r#"{"next-web":10}"#);
+    admin.create_route("shop", &route).await.unwrap();
+    let ann = client(&person(&admin, "ann", Role::Admin, Place::team("red")).await);
+    let why = ann.move_app("next", "red").await.unwrap_err().to_string();
+    assert!(why.contains("an app that you do not see"), "{why}");
+    assert!(!why.contains("www.example.org"), "{why}");
+}
+
+#[tokio::test]
 async fn the_hash_of_a_password_is_stored_and_never_told() {
     let mut world = World::with_hosts(0).await;
     let client = world.client().await;

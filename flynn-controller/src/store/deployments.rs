@@ -312,7 +312,11 @@ impl Store {
                     .await?;
                 txn.delete(deploying_key(app)?);
             } else if !record.rollout.wait.is_about_own_jobs() {
-                self.write_counts(&mut txn, deployment, new, &record.rollout.new)
+                // No step names a type with the count 0. Without its count, it would pass for one that was never scaled.
+                let mut counts = deployment.processes.clone();
+                counts.retain(|_, count| *count == 0);
+                counts.extend(record.rollout.new.clone());
+                self.write_counts(&mut txn, deployment, new, &counts)
                     .await?;
                 if let Some(old) = &deployment.old_release {
                     self.write_counts(&mut txn, deployment, old, &record.rollout.old)

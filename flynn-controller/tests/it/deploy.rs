@@ -175,6 +175,26 @@ async fn a_release_that_crashes_after_a_second_fails_on_a_host_whose_clock_is_be
 }
 
 #[tokio::test]
+async fn a_stopped_process_type_keeps_its_count_when_jobs_move_one_by_one() {
+    let world = World::with_hosts(1).await;
+    let (platform, _controller) = (&world.platform, world.controller());
+    let (app, _) = running(&world, "one-by-one", 0).await;
+    let counts = Counts::from([("web".to_owned(), 1), ("worker".to_owned(), 0)]);
+    let mut release = release_of(&app, "sleep");
+    let worker = ProcessType::command(["sleep"]);
+    release.processes.insert("worker".to_owned(), worker);
+    let old = platform.create_release(release.clone()).await.unwrap();
+    let new = platform.create_release(release).await.unwrap();
+    platform.set_release("blog", &old.id).await.unwrap();
+    let request = ScaleRequest::to(&app.id, &old.id, counts.clone());
+    platform.scale(request).await.unwrap();
+    let deployment = platform.deploy("blog", &new.id).await.unwrap();
+    ended(world.store(), &deployment).await;
+    let formation = world.store().formation(&app.id, &new.id).await.unwrap();
+    assert_eq!(formation.unwrap().processes, counts);
+}
+
+#[tokio::test]
 async fn a_release_that_crashes_is_rolled_back_with_the_reason() {
     let world = World::with_hosts(1).await;
     let _controller = world.controller();

@@ -207,7 +207,8 @@ fn invalid(runtime: &str, why: String) -> Error {
 
 /// Where a program that `runtime` needs is.
 fn installed(runtime: &str, program: &str, package: &str) -> Result<PathBuf> {
-    let places = ["/usr/sbin", "/usr/bin", "/usr/local/sbin", "/usr/local/bin"];
+    // Debian's runc is in both, but Docker's package, which replaces it, only in `/usr/bin`.
+    let places = ["/usr/bin", "/usr/sbin", "/usr/local/sbin", "/usr/local/bin"];
     let mut places = places.into_iter().map(|dir| Path::new(dir).join(program));
     let missing = || format!("{program} is missing: install the package {package}");
     let found = places.find(|path| path.is_file());

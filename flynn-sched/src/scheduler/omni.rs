@@ -69,7 +69,13 @@ pub(super) fn schedule(
                 blocked.get_or_insert_with(|| NO_OTHER.to_owned());
             }
             let emptied = emptied.into_iter().filter(|_| may_leave);
-            let old = emptied.chain(outdated.into_iter().filter(|_| is_over));
+            // A new description that no host takes, such as one with a wrong tag, replaces no job.
+            let is_replaced = is_over && (all > 0 || per_host == 0);
+            if is_over && !is_replaced && !outdated.is_empty() {
+                missing += outdated.len();
+                blocked.get_or_insert_with(|| proposal.why_not_on(group, id));
+            }
+            let old = emptied.chain(outdated.into_iter().filter(|_| is_replaced));
             let current = spot
                 .current
                 .iter()

@@ -1,8 +1,8 @@
 //! Omni groups whose new job does not fit beside the old one.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use flynn_sched::{Group, GroupKind, Phase, SimCluster, scheduler::ServiceScheduler};
+use flynn_sched::{Constraint, Group, GroupKind, Phase, SimCluster, scheduler::ServiceScheduler};
 
 use crate::fixture::{MIB, group, group_id, host};
 
@@ -59,4 +59,18 @@ fn the_old_job_of_an_important_group_stops_only_if_preemption_can_make_room() {
     assert_eq!(cell.counters().preempted, 0);
     resize(&cell, 90, 70);
     assert_eq!(up_mib(&cell), [70], "{}", cell.log());
+}
+
+#[test]
+fn old_jobs_stay_while_the_group_matches_no_host() {
+    let cell = cell(Group::PRIORITY);
+    let mut group = group("g", GroupKind::Omni { per_host: 1 }, 40);
+    let (key, value) = ("zone".to_owned(), "typo".to_owned());
+    Arc::make_mut(&mut group.spec).constraints = vec![Constraint::Tag { key, value }];
+    cell.put_group(group);
+    run(&cell);
+    assert_eq!(up_mib(&cell), [40], "{}", cell.log());
+    let state = cell.state();
+    let blocked = &state.group_status(&group_id("g")).unwrap().blocked;
+    assert!(blocked.as_ref().unwrap().contains("zone"), "{blocked:?}");
 }

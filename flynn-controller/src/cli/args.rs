@@ -408,6 +408,8 @@ pub(crate) enum CronCommand {
     /// Run a command again and again: `flynn cron add '0 3 * * *' ./report`.
     ///
     /// Each run is a one-off job of the current release, without the app's volumes. To replace a cron, give its name with --name.
+    /// A run that is over 60 seconds late, as after an outage, is skipped without a trace. A run that only waits for room is not skipped, and keeps the release that was current when it was due.
+    /// A run that is preempted, or stopped by the drain of its host, starts again from the beginning; so does a detached `flynn run`.
     Add {
         /// Its name, if it is not to be called like the command.
         #[arg(long)]

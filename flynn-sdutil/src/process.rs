@@ -38,10 +38,11 @@ impl Program {
         })
     }
 
-    /// Starts it with our standard input, output and error, and with more in its environment.
+    /// Starts it with our standard input, output and error, and with more in its environment, but without the cluster's token.
     pub(crate) fn start(&self, env: &[(String, String)]) -> Result<Process> {
         Command::new(&self.name)
             .args(&self.args)
+            .env_remove("FLYNN_CLUSTER_TOKEN")
             .envs(env.iter().map(|(name, value)| (name, value)))
             .kill_on_drop(true)
             .spawn()

@@ -265,6 +265,15 @@ async fn who_gives_no_token_is_told_how() {
 }
 
 #[tokio::test]
+async fn the_program_does_not_inherit_the_token() {
+    let discovery = Discovery::start().await;
+    let script = r#"test -z "$FLYNN_CLUSTER_TOKEN""#;
+    let args = ["exec", "www:8080", "sh", "-c", script];
+    let outcome = discovery.sdutil(&args).outcome().await;
+    assert_eq!(outcome.status, 0, "{outcome:?}");
+}
+
+#[tokio::test]
 async fn dashes_may_stand_before_the_program() {
     let discovery = Discovery::start().await;
     for before in [&["www:8080"][..], &["-s", "www:8080"]] {

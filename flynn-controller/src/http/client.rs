@@ -124,19 +124,6 @@ impl Client {
         found(self.http.get(&formation(app, release)).await)
     }
 
-    /// The formation of a release with everything it refers to.
-    pub async fn expanded_formation(
-        &self,
-        app: &str,
-        release: &str,
-    ) -> Answer<Option<ExpandedFormation>> {
-        found(
-            self.http
-                .get(&format!("{}?expand=true", formation(app, release)))
-                .await,
-        )
-    }
-
     /// All formations with a count above zero.
     pub async fn active_formations(&self) -> Answer<Vec<ExpandedFormation>> {
         self.http.get("/formations?active=true").await

@@ -28,12 +28,8 @@ async fn active_formations_and_jobs_are_listed() {
     let active = client.active_formations().await.unwrap();
     assert_eq!(active[0].app.as_ref().unwrap().name, "blog");
     assert_eq!(active[0].release.as_ref().unwrap().id, release.id);
-    let expanded = client
-        .expanded_formation("blog", &release.id)
-        .await
-        .unwrap()
-        .unwrap();
-    assert_eq!(expanded.processes["web"], 1);
+    let expanded = world.platform.expanded_formation("blog", &release.id).await;
+    assert_eq!(expanded.unwrap().processes["web"], 1);
     assert_eq!(client.active_jobs().await.unwrap().len(), 1);
     assert_eq!(client.formations("blog").await.unwrap(), [formation]);
     client.delete_formation("blog", &release.id).await.unwrap();

@@ -179,7 +179,7 @@ impl Redis {
         }
         let secret = self.secret.expose();
         let clients = match &*self.clients.borrow() {
-            // RQ's workers need `CLIENT LIST`. `SCRIPT DEBUG` forks the server. Redis 6.2 can allow subcommands, but not forbid them.
+            // RQ's workers need `CLIENT LIST`. `SCRIPT DEBUG` forks the server.
             Some(password) => format!(
                 "on {} ~* &* +@all -@admin -migrate +client|list -script +script|load +script|exists +script|flush +script|kill",
                 quoted(&format!(">{}", password.expose()))

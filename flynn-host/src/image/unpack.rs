@@ -61,8 +61,8 @@ impl Default for UnpackLimits {
 
 /// Unpacks a tar archive, gzipped or not, into `root`.
 ///
-/// No entry is written through a symbolic link, no hard link leads out of `root`, and relative symbolic links stay
-/// inside of it. Absolute symbolic links are kept: a Python environment names the system's interpreter so. Devices and
+/// No entry is written through a symbolic link, and no hard link leads out of `root`. Symbolic links may lead
+/// anywhere, so do not follow them unchecked: a Python environment names the system's interpreter by one. Devices and
 /// pipes are refused, owners are ignored, set-user bits are dropped, times are kept.
 pub(super) fn unpack(file: impl Read, root: &Path, limits: UnpackLimits) -> io::Result<()> {
     Unpacker::new(root, limits).unpack(file).map(drop)
@@ -87,7 +87,7 @@ pub fn unpack_source(file: impl Read, root: &Path, limits: UnpackLimits) -> io::
 /// Unpacks an archive into a file tree that is mounted over others, those `below`, the lowest first. Returns what is left of
 /// `limits` for those above.
 ///
-/// Unlike in [`unpack`], an image's layer may have whiteouts, and links to anywhere: only jobs inside this root follow them. Devices are
+/// Unlike in [`unpack`], an image's layer may have whiteouts. Devices are
 /// skipped; jobs have their own `/dev`.
 pub(super) fn unpack_over(
     file: impl Read,
@@ -243,12 +243,6 @@ impl<'a> Unpacker<'a> {
             }
             EntryType::Symlink => {
                 let target = target(entry, &shown)?;
-                if !target.is_absolute() && !is_layer && !self.is_source {
-                    let parent = relative.parent().unwrap_or_else(|| Path::new(""));
-                    if !stays_inside(parent, &target) {
-                        return refuse(format!("the link {} leads out of it", shown.display()));
-                    }
-                }
                 clear(&path)?;
                 symlink(target, &path)?;
             }
@@ -508,20 +502,6 @@ fn target(entry: &Entry<'_, impl Read>, shown: &Path) -> io::Result<PathBuf> {
         Some(target) if !target.as_os_str().is_empty() => Ok(target.into_owned()),
         _ => refuse(format!("the link {} leads nowhere", shown.display())),
     }
-}
-
-/// Does a relative link in the directory `parent` stay below the root?
-fn stays_inside(parent: &Path, target: &Path) -> bool {
-    let mut depth = parent.components().count();
-    for component in target.components() {
-        match component {
-            Component::CurDir => {}
-            Component::Normal(_) => depth += 1,
-            Component::ParentDir if depth > 0 => depth -= 1,
-            _ => return false,
-        }
-    }
-    true
 }
 
 fn is_real_dir(path: &Path) -> bool {

@@ -12,7 +12,6 @@ async fn nothing_is_written_outside_of_the_root() {
         &[("a/../../evil", Regular, "x")],
         &[("out", Symlink, ".."), ("out/evil", Regular, "x")],
         &[("out", Symlink, "/tmp"), ("out/evil", Regular, "x")],
-        &[("a/out", Symlink, "../../evil")],
         &[("hard", Link, "../evil")],
         &[("hard", Link, "/etc/passwd")],
         &[("soft", Symlink, "/etc"), ("hard", Link, "soft/passwd")],
@@ -33,6 +32,14 @@ async fn nothing_is_written_outside_of_the_root() {
         );
         assert!(!f.dir.path().join("evil").exists(), "{entries:?}");
     }
+}
+
+#[tokio::test]
+async fn a_relative_link_may_lead_out_as_an_absolute_one_may() {
+    let f = fixture();
+    let link = ("a/out", EntryType::Symlink, "../../usr/bin/env");
+    f.unpack(&[link]).await.unwrap();
+    assert!(f.root.join("a/out").is_symlink());
 }
 
 #[tokio::test]

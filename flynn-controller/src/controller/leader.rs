@@ -2,16 +2,16 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use flynn_sched::{ClusterState, GroupId, GroupKind, Transaction, transaction::Change};
+use flynn_sched::{ClusterState, Group, GroupId, GroupKind, Transaction, transaction::Change};
 
 use super::{View, Work, chores, deployments::is_stand_in, retry, until_stopped};
 use crate::{
     Result,
     deploy::{UpSince, Wait},
     job_view::{is_settled, news},
-    model::{Job, Time, new_id},
+    model::{Job, ProcessType, Time, new_id},
     platform::jobs_of,
-    reconcile::{META_APP, RUN_OWNER, Reconciler},
+    reconcile::{META_APP, META_TYPE, RUN_OWNER, Reconciler},
     store::{Catalog, Claim, Deletion, DeploymentRecord},
 };
 
@@ -125,6 +125,7 @@ impl Leader {
             Change::RemoveGroup(group) => {
                 !is_stand_in(catalog, state, group, &self.up_since, now_ms)
             }
+            Change::PutGroup(group) => !waits_for_earlier_command(state, group),
             _ => true,
         });
         let changes = self.without_past_commands(changes).await;
@@ -329,6 +330,22 @@ impl Leader {
         }
         self.commit(removals).await
     }
+}
+
+/// Is the group a release command whose app still runs another one? The command of a failed deployment has time to stop.
+fn waits_for_earlier_command(state: &ClusterState, group: &Group) -> bool {
+    let app = group.spec.metadata.get(META_APP);
+    matches!(group.kind, GroupKind::Batch { .. })
+        && state.jobs().any(|job| {
+            let (meta, host) = (&job.spec.metadata, state.host(&job.host));
+            job.group != group.id
+                && !job.status.phase.is_final()
+                && meta.get(META_APP) == app
+                && meta
+                    .get(META_TYPE)
+                    .is_some_and(|it| it == ProcessType::RELEASE)
+                && host.is_some_and(|it| it.lost_since_ms.is_none())
+        })
 }
 
 /// The group that a change writes or removes.

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use flynn_controller::model::{
     App, Counts, Deployment, DeploymentStatus, Job, JobState, ProcessType, Release, ScaleRequest,
 };
-use flynn_sched::{Cluster as _, HostLink as _, JobStatus, Phase};
+use flynn_sched::{Cluster as _, HostId, HostLink as _, JobStatus, Phase};
 
 use super::{ended, running};
-use crate::world::{World, release_of, scale_to};
+use crate::world::{World, a_host, release_of, scale_to};
 
 /// Begins to deploy another release of the app, with this release command.
 async fn deploys_after(world: &World, app: &App, command: &str) -> (Release, Deployment) {
@@ -115,4 +115,52 @@ async fn the_release_command_of_a_stopped_app_runs_too() {
         Counts::from([("web".to_owned(), 0)])
     );
     assert_eq!(commands(&world).await.len(), 1);
+}
+
+#[tokio::test]
+async fn a_release_command_waits_until_a_cancelled_one_has_stopped() {
+    let world = World::with_hosts(0).await;
+    let host = HostId::parse("host0").unwrap();
+    let _membership = world.cluster.join(a_host(&host)).await.unwrap();
+    let _controller = world.controller();
+    let (app, _) = running(&world, "all-at-once", 0).await;
+    let (_, first) = deploys_after(&world, &app, "hang").await;
+    world
+        .until("it is placed", |it| it.jobs().count() == 1)
+        .await;
+    let state = world.cluster.snapshot().await.unwrap();
+    let job = state.jobs().next().unwrap().id.clone();
+    let report = |phase| {
+        let status = JobStatus {
+            phase,
+            ..JobStatus::default()
+        };
+        world.cluster.report(&host, vec![(job.clone(), status)])
+    };
+    report(Phase::Up).await.unwrap();
+    world.platform.cancel_deployment(&first.id).await.unwrap();
+
+    let (_, second) = deploys_after(&world, &app, "hang").await;
+    // Once this later change is in the cell, the leader has seen the second command, too.
+    let other = world.platform.create_app(App::named("shop")).await.unwrap();
+    let later = world
+        .platform
+        .create_release(release_of(&other, "ok"))
+        .await
+        .unwrap();
+    world.platform.set_release("shop", &later.id).await.unwrap();
+    world.platform.scale(scale_to(&later, 1)).await.unwrap();
+    let has_group = |state: &flynn_sched::ClusterState, id: &str| {
+        state.groups().any(|it| it.id.as_str().contains(id))
+    };
+    world
+        .until("shop has a group", |it| has_group(it, &later.id))
+        .await;
+    let state = world.cluster.snapshot().await.unwrap();
+    assert!(!has_group(&state, &second.id));
+
+    report(Phase::Done).await.unwrap();
+    world
+        .until("the second command begins", |it| has_group(it, &second.id))
+        .await;
 }

@@ -60,7 +60,7 @@ pub async fn keep_in_bucket(operator: &Operator, cell: &str, options: Options) -
         secret_access_key: secret("AWS_SECRET_ACCESS_KEY")?,
     };
     let (key, backend) = (Key::parse(BUCKET)?, operator.backend());
-    let dir = tempfile::tempdir()?;
+    let dir = crate::tempdir_on_disk()?;
     let store = S3BlobStore::new(&bucket, FsBlobStore::open(dir.path()).await?)?;
     let name = &bucket.name;
     let unusable = || format!("bucket {name} cannot be used, and the blobs stay where they are");

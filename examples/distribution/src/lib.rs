@@ -19,9 +19,10 @@ mod metrics;
 pub mod settings;
 mod upgrade;
 
-use std::{io::ErrorKind, net::IpAddr};
+use std::{env, io::ErrorKind, net::IpAddr, path::PathBuf};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
+use tempfile::TempDir;
 use tokio::net::TcpListener;
 
 /// Binds a port. The error names `what` was to listen, and the likely cause.
@@ -35,5 +36,14 @@ async fn listen(addr: IpAddr, port: u16, what: &str) -> Result<TcpListener> {
         };
         let addr = settings::at(addr, port);
         anyhow::Error::new(error).context(format!("the {what} cannot listen on {addr}: {why}"))
+    })
+}
+
+/// A temporary directory for large files, in `$TMPDIR` or else in `/var/tmp`: `/tmp` may be in memory.
+fn tempdir_on_disk() -> Result<TempDir> {
+    let parent = PathBuf::from(env::var_os("TMPDIR").unwrap_or_else(|| "/var/tmp".into()));
+    tempfile::tempdir_in(&parent).with_context(|| {
+        let parent = parent.display();
+        format!("no directory can be made in {parent}: name another place in TMPDIR")
     })
 }

@@ -66,9 +66,7 @@ pub(super) async fn blobs(
         if done.insert(cluster.service.clone()) {
             let saved = async {
                 let primary = cluster.primary(operator.backend()).await?;
-                // It takes a whole database, and `/tmp` may be in memory.
-                let temporary = std::env::var_os("TMPDIR").unwrap_or_else(|| "/var/tmp".into());
-                let dir = tempfile::tempdir_in(temporary)?;
+                let dir = crate::tempdir_on_disk()?;
                 let mongod = release.and_then(|release| release.env.get(MONGOD));
                 let backups = cluster.backups(dir.path(), mongod.map(Path::new))?;
                 let log = HeldLog::begin()?;

@@ -269,10 +269,18 @@ async fn write<W: Write + Send>(
             )),
         }
     }
+    // The store and the volumes are worth a backup also while a bucket is gone.
+    let listing = blobs::Names::of_cell(operator).await;
+    if let Err(why) = &listing {
+        summary.problems.push(format!(
+            "it lacks the slugs and images of all apps ({why:#}): back up again when the blobs can be listed"
+        ));
+    }
+    let has_blobs = listing.is_ok();
     let blobs::Names {
         listed: mut names,
         damaged,
-    } = blobs::Names::of_cell(operator).await?;
+    } = listing.unwrap_or_default();
     for name in damaged.difference(&names) {
         if !is_left_out(name) || name.as_str().starts_with(Archive::DIR) {
             summary.problems.push(format!(
@@ -281,7 +289,9 @@ async fn write<W: Write + Send>(
         }
     }
     names.retain(|name| !is_left_out(name));
-    names.extend(deployed.iter().chain(current.keys()).cloned());
+    if has_blobs {
+        names.extend(deployed.iter().chain(current.keys()).cloned());
+    }
     // Backwards: after the tag `v1`, a tag `v1.000001` would be read as its second part.
     for name in names.iter().rev() {
         if add_blob(&mut file, &blobs, name, &mut summary.problems).await? {

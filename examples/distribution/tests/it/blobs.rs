@@ -109,5 +109,25 @@ fn they_move_into_a_bucket_and_pushes_go_on() -> Result<()> {
     refused(&shared, &["it has the blobs of another cell"])?;
     let shown = cluster.host_json(0, &["ps"])?.to_string();
     ensure!(!shown.contains(seaweedfs::SECRET), "a job has the key");
+
+    // As if the bucket were deleted.
+    let gone = Bucket {
+        name: "gone".to_owned(),
+        ..revoked
+    };
+    let put = store.put(&key, serde_json::to_vec(&gone)?.into(), Condition::Any);
+    cluster.runtime.block_on(put)?;
+    for host in 0..3 {
+        eventually("the hosts to lose the bucket", || {
+            ensure!(slugs(&cluster, host).is_err(), "host {host} has it");
+            Ok(())
+        })?;
+    }
+    let (file, passphrase) = (cluster.dir().join("backup"), cluster.dir().join("phrase"));
+    fs::write(&passphrase, "correct horse")?;
+    let mut backup = cluster.flynn_host(0, &["backup", "--passphrase-file"]);
+    let backup = backup.args([&passphrase, &file]).output()?;
+    refused(&backup, &["was written, but it lacks the slugs and images"])?;
+    ensure!(file.exists(), "no incomplete backup was written");
     Ok(())
 }

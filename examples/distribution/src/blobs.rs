@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, env, net::IpAddr, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
+use flynn_appliance::Archive;
 use flynn_discovery::{
     Backend, Identity, Registry,
     backend::{Condition, Key},
@@ -36,6 +37,9 @@ pub struct Options {
     /// Its region.
     #[arg(long, default_value = "us-east-1")]
     region: String,
+    /// Give up the cell's present bucket with all its blobs, and go on with this empty one.
+    #[arg(long)]
+    old_is_lost: bool,
 }
 
 fn bucket(text: &str) -> Result<String, &'static str> {
@@ -46,7 +50,7 @@ fn bucket(text: &str) -> Result<String, &'static str> {
     Ok(name.ok_or("a bucket is like s3://my-blobs")?.to_owned())
 }
 
-/// Copies all blobs into a bucket, and has the hosts use it from then on.
+/// Copies all blobs into a bucket, and has the hosts use it from then on. Nothing is copied from a bucket that is lost.
 ///
 /// # Errors
 ///
@@ -61,7 +65,8 @@ pub async fn keep_in_bucket(operator: &Operator, cell: &str, options: Options) -
     };
     let (key, backend) = (Key::parse(BUCKET)?, operator.backend());
     let dir = crate::tempdir_on_disk()?;
-    let store = S3BlobStore::new(&bucket, FsBlobStore::open(dir.path()).await?)?;
+    let staging = FsBlobStore::open(dir.path()).await?;
+    let store = S3BlobStore::new(&bucket, staging.clone())?;
     let name = &bucket.name;
     let unusable = || format!("bucket {name} cannot be used, and the blobs stay where they are");
     let stored = backend.get(&key).await?;
@@ -71,17 +76,36 @@ pub async fn keep_in_bucket(operator: &Operator, cell: &str, options: Options) -
         .map_or(Condition::Absent, |it| Condition::Version(it.version));
     let done = if let Some(present) = stored {
         let present: Bucket = serde_json::from_slice(&present.value)?;
-        // Hosts that have not seen the change yet would go on uploading to the old bucket.
-        ensure!(
-            present.name == bucket.name,
-            "the blobs are in bucket {} for good: only the key to it can be changed",
-            present.name
-        );
-        // A bucket of that name on another server lacks the mark. The hosts are not asked: their key may be revoked.
-        let mark = store.head(&BlobName::parse(MARK)?).await;
-        mark.with_context(unusable)?;
-        claim(&store, cell).await.with_context(unusable)?;
-        format!("The hosts use this key to bucket {name} now.")
+        let (old, mark) = (&present.name, BlobName::parse(MARK)?);
+        if options.old_is_lost {
+            let old_store = S3BlobStore::new(&present, staging)?;
+            ensure!(
+                old_store.head(&mark).await.is_err(),
+                "bucket {old} answers and is not lost, so the blobs stay there: to change only its key, leave out --old-is-lost"
+            );
+            claim(&store, cell).await.with_context(unusable)?;
+            // PostgreSQL's servers remember the last fork, which the new bucket lacks. Without a later one, they would store
+            // their log where no trial looks for it.
+            Archive::fork(&store).await.with_context(unusable)?;
+            format!(
+                "The cell keeps its blobs in bucket {name} now; none were copied. Deploy each app again, and make a backup."
+            )
+        } else {
+            // Hosts that have not seen the change yet would go on uploading to the old bucket.
+            ensure!(
+                old == name,
+                "the blobs are in bucket {old} for good: only the key to it can be changed. If it is gone, {SEE_RECOVERY}"
+            );
+            // A bucket of that name on another server lacks the mark. The hosts are not asked: their key may be revoked.
+            let marked = store.head(&mark).await;
+            ensure!(
+                !matches!(marked, Err(blob::Error::NotFound { .. })),
+                "this bucket {name} lacks the cell's blobs: check --endpoint. If they are gone, {SEE_RECOVERY}"
+            );
+            marked.with_context(unusable)?;
+            claim(&store, cell).await.with_context(unusable)?;
+            format!("The hosts use this key to bucket {name} now.")
+        }
     } else {
         claim(&store, cell).await.with_context(unusable)?;
         note(&format!(
@@ -262,6 +286,7 @@ pub(crate) async fn delete_build_caches(operator: &Operator) -> Result<()> {
 
 /// How often a copy to all servers is repeated, a second apart: for longer than a dead server stays registered.
 const RETRIES: u32 = 15;
+const SEE_RECOVERY: &str = "see \"The bucket is gone\" in docs/recovery.md";
 /// The blob that says which cell a bucket belongs to.
 pub(crate) const MARK: &str = "cell";
 

@@ -43,13 +43,16 @@ fn they_move_into_a_bucket_and_pushes_go_on() -> Result<()> {
     let before = slugs(&cluster, 0)?;
     ensure!(before.len() == 1, "{before:?}");
 
-    let move_to = |cluster: &Cluster, bucket: &Bucket, secret: &str| -> Result<Output> {
+    let blobs = |cluster: &Cluster, bucket: &Bucket, secret: &str| {
         let mut command = cluster.flynn_host(0, &["blobs", &format!("s3://{}", bucket.name)]);
         command
             .args(["--endpoint", bucket.endpoint.as_deref().unwrap_or_default()])
             .env("AWS_ACCESS_KEY_ID", &bucket.access_key_id)
             .env("AWS_SECRET_ACCESS_KEY", secret);
-        Ok(command.output()?)
+        command
+    };
+    let move_to = |cluster: &Cluster, bucket: &Bucket, secret: &str| -> Result<Output> {
+        Ok(blobs(cluster, bucket, secret).output()?)
     };
     let wrong = move_to(&cluster, &own, "wrong")?;
     refused(
@@ -110,6 +113,10 @@ fn they_move_into_a_bucket_and_pushes_go_on() -> Result<()> {
     let shown = cluster.host_json(0, &["ps"])?.to_string();
     ensure!(!shown.contains(seaweedfs::SECRET), "a job has the key");
 
+    let mut replace = blobs(&cluster, &others, seaweedfs::SECRET);
+    replace.arg("--old-is-lost");
+    refused(&replace.output()?, &["answers and is not lost"])?;
+
     // As if the bucket were deleted.
     let gone = Bucket {
         name: "gone".to_owned(),
@@ -129,5 +136,15 @@ fn they_move_into_a_bucket_and_pushes_go_on() -> Result<()> {
     let backup = backup.args([&passphrase, &file]).output()?;
     refused(&backup, &["was written, but it lacks the slugs and images"])?;
     ensure!(file.exists(), "no incomplete backup was written");
+
+    checked(replace.output()?, "a bucket in place of the lost one")?;
+    for host in 0..3 {
+        let left = eventually("the hosts to use the new bucket", || slugs(&cluster, host))?;
+        ensure!(left.is_empty(), "{left:?}");
+    }
+    answers(&cluster, "hello", "two ")?;
+    cluster.commit(&repository, &[("serve", &web_app("three")[1].1)])?;
+    cluster.push(&repository)?;
+    answers(&cluster, "hello", "three ")?;
     Ok(())
 }

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod redis;
+mod settings;
 mod shared;
 
 use std::{collections::BTreeMap, env, fmt, fs::File, path::PathBuf, sync::Arc, time::Duration};
@@ -28,6 +29,7 @@ use tokio::{sync::Mutex, time::sleep};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::cluster::{Cluster, clusters_without_reserve, waiting_clusters};
+use self::settings::Settings;
 use crate::{
     blobs,
     components::job_env::{self, JobEnv},
@@ -38,16 +40,16 @@ use crate::{
 ///
 /// # Errors
 ///
-/// When the environment is not that of a job of the platform, a port is taken, or the database's server is not installed.
+/// When the environment is not that of a job of the platform, a setting is wrong, a port is taken, or the database's server is not installed.
 pub async fn main() -> Result<()> {
     let stop = program::shutdown()?;
     let kind = env::args().nth(1).and_then(|name| Kind::named(&name));
     let kind = kind.context("name a kind of database: postgres, mariadb, mongodb or redis")?;
     let job = JobEnv::from_env()?;
     let data_dir = PathBuf::from(job_env::variable("FLYNN_VOLUME_DATA")?);
-    let secret = Secret::new(job_env::variable(SECRET)?);
+    // Before we listen, so that a job with a wrong setting neither replaces a server that runs nor is taken for a provider.
+    let (settings, secret) = Settings::read(kind, |name| env::var(name).ok())?;
     if matches!(kind, Kind::Mongodb) {
-        // Before we listen, so that a wrong path neither replaces a server that runs nor is taken for a provider.
         shared::mongod(&job, &data_dir, &secret)?;
     }
     let listener = job.listen("PORT", "provider of databases").await?;
@@ -78,11 +80,11 @@ pub async fn main() -> Result<()> {
         secret: secret.clone(),
         stopping: stopping.clone(),
     };
-    let (databases, running) = match kind {
-        Kind::Mariadb => shared::mariadb(place)?,
-        Kind::Mongodb => shared::mongodb(place)?,
-        Kind::Postgres => shared::postgres(place)?,
-        Kind::Redis => redis::redis(place)?,
+    let (databases, running) = match settings {
+        Settings::Mariadb => shared::mariadb(place)?,
+        Settings::Mongodb { cache_gb } => shared::mongodb(place, cache_gb)?,
+        Settings::Postgres { tls } => shared::postgres(place, tls)?,
+        Settings::Redis { memory } => redis::redis(place, memory)?,
     };
     let running = tokio::spawn(running);
     let provider = Provider {

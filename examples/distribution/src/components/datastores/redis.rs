@@ -29,9 +29,8 @@ use super::{
     Cluster, Databases, Kind, PATIENCE, Place, RETRY, Started, Variables, cluster::Running,
     password,
 };
-use crate::components::job_env::variable;
 
-pub(super) fn redis(place: Place<'_>) -> Result<Started> {
+pub(super) fn redis(place: Place<'_>, memory: String) -> Result<Started> {
     let restores = place.data_dir.join("restore");
     let databases = Clusters::new(&place.job.backend, place.secret.clone(), restores);
     let servers = Servers {
@@ -42,7 +41,7 @@ pub(super) fn redis(place: Place<'_>) -> Result<Started> {
         addr: place.job.addr,
         dir: place.data_dir.join("databases"),
         secret: place.secret,
-        memory: variable("MAXMEMORY")?,
+        memory,
         is_alone: place.is_alone,
         running: BTreeMap::new(),
     };

@@ -87,10 +87,12 @@ const MONGODB: Access = Access {
     },
 };
 
-pub(super) fn mongodb(place: Place<'_>) -> Result<Started> {
+pub(super) fn mongodb(place: Place<'_>, cache_gb: f64) -> Result<Started> {
     let cluster = Cluster::of(Kind::Mongodb, "", &place.secret, &place.blobs)?;
-    let server =
-        mongod(place.job, &place.data_dir, &place.secret)?.with_archive(cluster.archive.clone());
+    let cache = "storage.wiredTiger.engineConfig.cacheSizeGB";
+    let server = mongod(place.job, &place.data_dir, &place.secret)?
+        .with_setting(cache, cache_gb.to_string())
+        .with_archive(cluster.archive.clone());
     let databases = Arc::new(MongodbDatabases::new(place.secret.clone()));
     start(place, &MONGODB, cluster, Arc::new(server), databases)
 }
@@ -98,9 +100,8 @@ pub(super) fn mongodb(place: Place<'_>) -> Result<Started> {
 /// This host's server of MongoDB, which does not run yet.
 pub(super) fn mongod(job: &JobEnv, dir: &Path, secret: &Secret) -> Result<Mongodb> {
     let (addr, named) = (SocketAddr::new(job.addr, MONGODB.port), env::var_os(MONGOD));
-    let server = Mongodb::new(dir, addr, secret.clone(), named.as_ref().map(Path::new))?;
-    let cache = "storage.wiredTiger.engineConfig.cacheSizeGB";
-    Ok(server.with_setting(cache, variable("CACHE_GB")?))
+    let named = named.as_ref().map(Path::new);
+    Ok(Mongodb::new(dir, addr, secret.clone(), named)?)
 }
 
 pub(super) fn mariadb(place: Place<'_>) -> Result<Started> {
@@ -112,18 +113,13 @@ pub(super) fn mariadb(place: Place<'_>) -> Result<Started> {
     start(place, &MARIADB, cluster, Arc::new(server), databases)
 }
 
-pub(super) fn postgres(place: Place<'_>) -> Result<Started> {
+pub(super) fn postgres(place: Place<'_>, tls: Tls) -> Result<Started> {
     let cluster = Cluster::of(Kind::Postgres, "", &place.secret, &place.blobs)?;
-    let certificate = variable("CERTIFICATE")?;
     let addr = SocketAddr::new(place.job.addr, POSTGRES.port);
     let server = Postgres::new(&*place.data_dir, addr, place.secret.clone())?
         .with_archive(cluster.archive.clone())
         .with_private_copies()
-        .with_tls(Tls {
-            authority: certificate.clone(),
-            certificate,
-            key: Secret::new(variable("KEY")?),
-        });
+        .with_tls(tls);
     let server = match variable("FLYNN_MEMORY_BYTES") {
         Ok(bytes) => server.with_memory_per_connection(bytes.parse::<u64>()? / 2),
         Err(_) => server,

@@ -1,0 +1,129 @@
+//! The variables of a database app, checked so that its servers can start with them.
+
+use anyhow::{Context as _, Result, ensure};
+use flynn_appliance::Tls;
+use flynn_discovery::Secret;
+use flynn_router::{Certificate, PrivateKey};
+
+use super::{Kind, SECRET};
+
+/// What the servers of a kind need, besides their secret.
+pub(super) enum Settings {
+    Postgres { tls: Tls },
+    Mariadb,
+    Mongodb { cache_gb: f64 },
+    Redis { memory: String },
+}
+
+impl Settings {
+    /// Returns the settings and the secret. An empty variable counts as unset.
+    pub(super) fn read(kind: Kind, env: impl Fn(&str) -> Option<String>) -> Result<(Self, Secret)> {
+        let optional = |name: &str| env(name).filter(|it| !it.is_empty());
+        let required = |name: &str| {
+            optional(name).with_context(|| {
+                format!("{name} is not set, and the servers need it: give it its former value")
+            })
+        };
+        let settings = match kind {
+            Kind::Postgres => Self::Postgres {
+                tls: tls(required("CERTIFICATE")?, required("KEY")?)?,
+            },
+            Kind::Mariadb => Self::Mariadb,
+            Kind::Mongodb => Self::Mongodb {
+                cache_gb: cache_gb(optional("CACHE_GB").as_deref().unwrap_or(DEFAULT_CACHE_GB))?,
+            },
+            Kind::Redis => Self::Redis {
+                memory: memory(optional("MAXMEMORY").as_deref().unwrap_or(DEFAULT_MEMORY))?,
+            },
+        };
+        Ok((settings, Secret::new(required(SECRET)?)))
+    }
+}
+
+fn tls(certificate: String, key: String) -> Result<Tls> {
+    Certificate::new(&certificate, PrivateKey::new(key.as_str()))
+        .context("CERTIFICATE and KEY cannot be used: set a certificate and its key, in PEM")?;
+    Ok(Tls {
+        authority: certificate.clone(),
+        certificate,
+        key: Secret::new(key),
+    })
+}
+
+/// `mongod` does not start with a size outside this range.
+fn cache_gb(text: &str) -> Result<f64> {
+    let size = text.parse::<f64>().ok();
+    size.filter(|it| (0.25..=10_000.0).contains(it)).with_context(|| {
+        format!("CACHE_GB={text} is not a size that MongoDB takes: give a number from 0.25 to 10000, without a unit")
+    })
+}
+
+fn memory(text: &str) -> Result<String> {
+    let size = text.to_ascii_lowercase();
+    let number = size.trim_end_matches(|it: char| !it.is_ascii_digit());
+    let is_known_unit = ["", "b", "k", "kb", "m", "mb", "g", "gb"].contains(&&size[number.len()..]);
+    ensure!(
+        is_known_unit && !number.is_empty() && number.bytes().all(|it| it.is_ascii_digit()),
+        "MAXMEMORY={text} is not a size that Redis takes: give a whole number with kb, mb or gb, such as 1500mb"
+    );
+    Ok(size)
+}
+
+const DEFAULT_CACHE_GB: &str = "0.25";
+/// How much each Redis may hold.
+const DEFAULT_MEMORY: &str = "100mb";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_taken(kind: Kind, variables: &[(&str, &str)]) -> bool {
+        let env = |name: &str| match variables.iter().find(|it| it.0 == name) {
+            Some(found) => Some(found.1.to_owned()),
+            None => (name == SECRET).then(|| "secret".to_owned()),
+        };
+        Settings::read(kind, env).is_ok()
+    }
+
+    #[test]
+    fn sizes_have_defaults_and_the_secret_has_none() {
+        for kind in [Kind::Mariadb, Kind::Mongodb, Kind::Redis] {
+            assert!(is_taken(kind, &[]), "{kind:?}");
+            assert!(!is_taken(kind, &[(SECRET, "")]), "{kind:?}");
+        }
+    }
+
+    #[test]
+    fn a_size_that_the_server_would_refuse_is_refused() {
+        for size in ["0", "1000000", "500mb", "1G", "2GB"] {
+            assert!(is_taken(Kind::Redis, &[("MAXMEMORY", size)]), "{size}");
+        }
+        for size in ["1.5gb", "1GiB", "1tb", "5 mb", "+5", "-1", "mb"] {
+            assert!(!is_taken(Kind::Redis, &[("MAXMEMORY", size)]), "{size}");
+        }
+        for size in ["0.25", "1.5", "10000"] {
+            assert!(is_taken(Kind::Mongodb, &[("CACHE_GB", size)]), "{size}");
+        }
+        for size in ["1G", "0.1", "10001", "nan"] {
+            assert!(!is_taken(Kind::Mongodb, &[("CACHE_GB", size)]), "{size}");
+        }
+    }
+
+    #[test]
+    fn postgres_needs_a_certificate_and_its_key() {
+        let [(certificate, key), (_, other_key)] = ["one", "other"].map(|name| {
+            let made = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
+            (made.cert.pem(), made.signing_key.serialize_pem())
+        });
+        let certificate = ("CERTIFICATE", certificate.as_str());
+        assert!(is_taken(
+            Kind::Postgres,
+            &[certificate, ("KEY", key.as_str())]
+        ));
+        assert!(!is_taken(
+            Kind::Postgres,
+            &[certificate, ("KEY", other_key.as_str())]
+        ));
+        assert!(!is_taken(Kind::Postgres, &[certificate]));
+    }
+}

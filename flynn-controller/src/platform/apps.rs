@@ -8,7 +8,7 @@ use flynn_sched::ClusterState;
 use super::{Platform, app_of};
 use crate::{
     Error, Result,
-    deploy::{DEFAULT_STRATEGY, DEFAULT_TIMEOUT, STRATEGIES},
+    deploy::{DEFAULT_STRATEGY, DEFAULT_TIMEOUT, ONE_DOWN_ONE_UP, STRATEGIES},
     model::{
         App, AppUpdate, NewRoute, Place, Role, Time, check_id, check_name, check_text, new_id,
     },
@@ -142,6 +142,12 @@ impl Platform {
         }
         let before = before?;
         check_settings(update.strategy.as_deref(), update.deploy_timeout)?;
+        if before.is_system() && update.strategy.as_deref() == Some(ONE_DOWN_ONE_UP) {
+            return Err(Error::refused(format!(
+                "app {} is part of the platform, and {ONE_DOWN_ONE_UP} can stop all its jobs before a new one runs: choose another strategy",
+                before.name
+            )));
+        }
 
         if let Some(meta) = &mut update.meta {
             self.note_webhook_owner(&before.meta, meta);

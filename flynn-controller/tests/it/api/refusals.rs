@@ -292,3 +292,24 @@ async fn a_process_type_that_the_cell_cannot_store_is_refused_and_holds_up_no_ot
     client.scale(&scale_to(&release, 1)).await.unwrap();
     event_where(&mut events, "the other app's scale completes", is_scaled).await;
 }
+
+#[tokio::test]
+async fn a_part_of_the_platform_cannot_be_made_to_stop_its_jobs_first() {
+    let mut world = World::with_hosts(0).await;
+    let client = world.client().await;
+    let mut system = App::named("controller");
+    system.meta = [(App::SYSTEM.to_owned(), "true".to_owned())].into();
+    world.platform.create_app(system).await.unwrap();
+    let to = |strategy: &str| AppUpdate {
+        strategy: Some(strategy.to_owned()),
+        ..AppUpdate::default()
+    };
+    let (stops_first, starts_first) = (to("one-down-one-up"), to("one-by-one"));
+    let refused = client.update_app("controller", &stops_first).await;
+    let why = refused.unwrap_err().to_string();
+    assert!(why.contains("choose another strategy"), "{why}");
+    client
+        .update_app("controller", &starts_first)
+        .await
+        .unwrap();
+}

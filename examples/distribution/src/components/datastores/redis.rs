@@ -267,6 +267,7 @@ impl Servers {
             Ok((removed, _)) => (removed, Ok(())),
             Err(error) => (Removed::new(), Err(error.into())),
         };
+        let mut to_delete = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
@@ -278,7 +279,7 @@ impl Servers {
                 running.member.shutdown().await;
             }
             if removed.contains(&name) {
-                outcome = outcome.and(self.delete(&name).await);
+                to_delete.push(name);
             } else {
                 tracing::warn!(
                     dir = %entry.path().display(),
@@ -288,6 +289,10 @@ impl Servers {
         }
         for (name, entry) in wanted {
             outcome = outcome.and(self.keep(name, entry).await);
+        }
+        // Delete last: it waits for the blob store, which may be away.
+        for name in to_delete {
+            outcome = outcome.and(self.delete(&name).await);
         }
         outcome
     }
@@ -443,6 +448,23 @@ mod tests {
         put.await.unwrap();
         servers.update().await.unwrap();
         assert!(!is_empty(&world.dir(1)));
+    }
+
+    #[tokio::test]
+    async fn servers_start_before_removed_ones_are_deleted() {
+        let world = World::new().await;
+        let mut servers = world.servers(1);
+        // Both steps fail, and the first failure is returned: one has a wrong name, the other a file for a directory.
+        fs::write(world.dir(1).join("dbold"), "").unwrap();
+        let wanted = r#"{"no name!":{"port":1120,"rotations":0}}"#;
+        for (key, value) in [(WANTED, wanted), (REMOVED, r#"["dbold"]"#)] {
+            let key = Key::parse(key).unwrap();
+            let put = world.store.put(&key, value.into(), Condition::Any);
+            put.await.unwrap();
+        }
+        let first = servers.update().await.unwrap_err();
+        let of_start = service("no name!").unwrap_err();
+        assert_eq!(first.to_string(), of_start.to_string());
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -306,17 +306,12 @@ pub(crate) async fn expel(store: &dyn Backend, host: &HostId, is_worker: bool) -
 
 /// Does the cell have one server? A server that is down counts until it is removed.
 pub(crate) async fn has_one_server(store: &dyn Backend) -> Result<bool> {
-    Ok(count_servers(store, HOSTS).await? == 1)
+    Ok(servers(store).await?.len() == 1)
 }
 
-/// How many of the hosts that have a key below `prefix` are not workers.
-pub(crate) async fn count_servers(store: &dyn Backend, prefix: &str) -> Result<usize> {
-    Ok(servers(store, prefix).await?.len())
-}
-
-/// The ids of the hosts that have a key below `prefix` and are not workers.
-pub(crate) async fn servers(store: &dyn Backend, prefix: &str) -> Result<Vec<String>> {
-    let hosts = list_all(store, &Prefix::parse(prefix)?).await?;
+/// The ids of the admitted hosts that are not workers.
+pub(crate) async fn servers(store: &dyn Backend) -> Result<Vec<String>> {
+    let hosts = list_all(store, &Prefix::parse(HOSTS)?).await?;
     let workers = list_all(store, &Prefix::parse("cell/workers/")?).await?;
     let host = |entry: &Entry| entry.key.as_str().rsplit('/').next().map(str::to_owned);
     let workers: HashSet<_> = workers.iter().map(host).collect();

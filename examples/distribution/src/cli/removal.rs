@@ -226,7 +226,7 @@ async fn check_databases(operator: &Operator, host: &HostId) -> Result<()> {
 async fn check_writes(operator: &Operator, state: &ClusterState, host: &HostId) -> Result<()> {
     let store = &**operator.backend();
     // The scheduler forgets a lost server, but the databases count it until it is removed.
-    let servers = identity::servers(store, identity::HOSTS).await?;
+    let servers = identity::servers(store).await?;
     if let Some(away) = missing_reserve(state, &servers, host) {
         let keys = list_all(store, &Prefix::parse("datastores/")?).await?;
         let has_databases = keys.iter().any(|it| it.key.as_str().contains("/peers/"));

@@ -74,7 +74,7 @@ pub async fn main() -> Result<()> {
     let blobs: Arc<dyn BlobStore> = Arc::new(blobs::of_part(&job)?);
     let place = Place {
         blobs: Arc::clone(&blobs),
-        is_alone: identity::count_servers(&*job.backend, "cell/hosts/").await? == 1,
+        is_alone: identity::has_one_server(&*job.backend).await?,
         job: &job,
         data_dir,
         secret: secret.clone(),

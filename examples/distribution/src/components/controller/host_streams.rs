@@ -144,7 +144,7 @@ impl JobStreams for HostStreams {
     }
 
     async fn admitted_servers(&self) -> Result<Vec<String>> {
-        let servers = identity::servers(&*self.store, identity::HOSTS).await;
+        let servers = identity::servers(&*self.store).await;
         servers.map_err(|error| Error::Unavailable {
             why: error.to_string(),
         })

@@ -294,7 +294,7 @@ pub(super) async fn status(
     let verified = cluster.archive.verified_at(&name).await;
     let backup_at = verified.map_err(refused)?.map(Time::from_millis);
     let (has_primary, copies) = health(&provider.store, &cluster.service).await?;
-    let servers = identity::count_servers(&*provider.store, identity::HOSTS).await;
+    let servers = identity::servers(&*provider.store).await.map(|it| it.len());
     // With a third member, one can go while the other two take writes.
     let wanted = servers.map_err(refused)?.min(3);
     Ok(Json(DatabaseStatus {

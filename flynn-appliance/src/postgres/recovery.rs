@@ -118,7 +118,7 @@ impl Postgres {
         restores.insert(Arc::clone(&name)).then_some(name)
     }
 
-    /// The owner of `database` on `past`, and its dump for the primary `server`. The open file outlives the directory of `past`.
+    /// The owner that `database` gets, and its dump from `past` for the primary `server`. The open file outlives the directory of `past`.
     async fn dump(
         &self,
         server: &Connection,
@@ -129,16 +129,14 @@ impl Postgres {
             "SELECT pg_get_userbyid(datdba) FROM pg_database WHERE datname = {}",
             escape_literal(database)
         );
-        let owner = past
-            .connect(&mut *past.running.lock().await)
-            .await?
-            .ask(&owner)
-            .await?;
+        let source = past.enter("postgres").await?;
+        let owner = source.ask(&owner).await?;
         if owner.is_empty() {
             return Err(Error::backup(format!(
                 "there was no database {database} at that time"
             )));
         }
+        let owner = safe_owner(server, &source, database, owner).await?;
         // Use the primary's version of the tools: others may write statements that it does not know.
         let program = versions::program(server.version().await?, "pg_dump")?;
         let path = past.settings.dir.join("dump");
@@ -270,6 +268,38 @@ impl Postgres {
         }
         recovered.map(|()| past)
     }
+}
+
+/// The role that loads `database` and then owns all that is in it: usually `owner`, who owned it on `past`.
+///
+/// A superuser must not get the objects of other users, because their functions would run with its rights. The present owner
+/// on `server` takes its place then: nobody can change the owner in a backup.
+async fn safe_owner(
+    server: &Connection,
+    past: &Connection,
+    database: &str,
+    owner: String,
+) -> Result<String> {
+    let name = escape_literal(database);
+    let other = format!(
+        "SELECT rolname FROM pg_shdepend JOIN pg_database ON pg_database.oid = dbid JOIN pg_roles ON pg_roles.oid = refobjid
+         WHERE deptype = 'o' AND refobjid <> datdba AND NOT rolsuper AND datname = {name}"
+    );
+    let other = past.ask(&other).await?;
+    let superusers = "pg_roles WHERE rolsuper AND rolname";
+    if other.is_empty() || !server.has(superusers, &owner).await? {
+        return Ok(owner);
+    }
+    let present = format!(
+        "SELECT rolname FROM pg_database JOIN pg_roles ON pg_roles.oid = datdba WHERE NOT rolsuper AND datname = {name}"
+    );
+    let present = server.ask(&present).await?;
+    if present.is_empty() {
+        return Err(Error::backup(format!(
+            "the database {database} belonged to the superuser {owner}, who would run the code of the user {other} in it: give it to an ordinary user with ALTER DATABASE … OWNER TO, or create it for one if it is gone, and restore again"
+        )));
+    }
+    Ok(present)
 }
 
 /// Waits until the present data can be restored from `archive`, and returns their time. Otherwise a restore could not be undone.

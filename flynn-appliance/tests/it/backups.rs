@@ -284,6 +284,30 @@ async fn a_restored_database_has_its_settings_and_gives_its_owner_no_rights() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_restore_gives_no_function_of_another_user_to_a_superuser() {
+    let world = World::new(193, |disk| Arc::new(disk)).await;
+    let (kept, addr, shop) = world.start_shop().await;
+    let who = "CREATE FUNCTION who() RETURNS text SECURITY DEFINER LANGUAGE sql AS 'SELECT current_user::text'";
+    shop.batch_execute(who).await.unwrap();
+    let all = client(&addr, "flynn", SECRET).await.unwrap();
+    let take = "ALTER DATABASE shop OWNER TO flynn";
+    all.batch_execute(take).await.unwrap();
+    let before = now(&all).await;
+
+    let refused = kept.server.restore_at(&addr, "shop", &before).await;
+    let error = refused.unwrap_err().to_string();
+    assert!(error.contains("the superuser flynn"), "{error}");
+    let remedy = "ALTER DATABASE shop OWNER TO shop";
+    all.batch_execute(remedy).await.unwrap();
+    let restored = kept.server.restore_at(&addr, "shop", &before).await;
+    restored.unwrap();
+    let shop = client(&addr, "shop", "x").await.unwrap();
+    let who: String = shop.query_one("SELECT who()", &[]).await.unwrap().get(0);
+    assert_eq!(who, "shop");
+    kept.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_restore_that_never_ends_does_not_delay_that_of_another_database() {
     let world = World::new(54, |disk| Arc::new(disk)).await;
     let (kept, addr) = world.start_alone(1).await;

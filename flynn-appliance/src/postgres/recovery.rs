@@ -40,6 +40,12 @@ impl Postgres {
                 why: "the name is too long for a restore, which needs one of at most 61 bytes",
             });
         }
+        if database == "postgres" {
+            return Err(Error::Invalid {
+                what: database.to_owned(),
+                why: "the members work in this database, so it cannot be restored: keep your data in another database",
+            });
+        }
         let begun_ms = now_ms();
         let busy = || Error::backup("another restore of this database has not ended: wait for it");
         // Before connecting: many requests that wait for the lock below would take all of the primary's connections.

@@ -349,6 +349,15 @@ async fn a_restore_that_never_ends_does_not_delay_that_of_another_database() {
     kept.shutdown().await;
 }
 
+#[tokio::test]
+async fn a_restore_of_the_database_of_the_members_is_refused_at_once() {
+    let world = World::new(5, |disk| Arc::new(disk)).await;
+    let server = world.server(1).with_archive(world.archive.clone());
+    let refused = server.restore_at("127.0.0.1:1", "postgres", "now").await;
+    let error = refused.unwrap_err().to_string();
+    assert!(error.contains("cannot be restored"), "{error}");
+}
+
 /// PostgreSQL cuts the name of the restore's copy to that of the database itself.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_does_not_drop_a_database_with_the_longest_name() {

@@ -8,6 +8,7 @@ use std::{
     path::{Path, PathBuf},
     process::ExitCode,
     sync::Arc,
+    time::Duration,
 };
 
 use anyhow::{Context, Result, anyhow, bail};
@@ -358,7 +359,11 @@ impl Config {
     async fn archive(&self) -> Result<Option<Archive>> {
         let blobs: Arc<dyn BlobStore> = match &self.backups {
             None => return Ok(None),
-            Some(BackupStore::Directory { dir }) => Arc::new(FsBlobStore::open(dir).await?),
+            Some(BackupStore::Directory { dir }) => {
+                let blobs = FsBlobStore::open(dir).await?;
+                tokio::spawn(keep_tidy(blobs.clone()));
+                Arc::new(blobs)
+            }
             Some(BackupStore::Bucket(bucket)) => {
                 let staging = FsBlobStore::open(self.dir.join("uploads")).await?;
                 let blobs = Arc::new(S3BlobStore::new(bucket, staging)?);
@@ -411,12 +416,23 @@ impl Config {
     }
 }
 
+/// Forgets expired tombstones until the program ends. PostgreSQL's log leaves one each minute, and they slow down all listings.
+async fn keep_tidy(blobs: FsBlobStore) {
+    loop {
+        if let Err(error) = blobs.forget_expired().await {
+            tracing::warn!(%error, "could not forget deleted backups");
+        }
+        tokio::time::sleep(BETWEEN_TIDYING).await;
+    }
+}
+
 fn read(file: &Path) -> Result<String> {
     fs::read_to_string(file).with_context(|| file.display().to_string())
 }
 
 /// Where the embedded store serves its HTTP API; its members speak on the next port.
 const STORE_PORT: u16 = 1111;
+const BETWEEN_TIDYING: Duration = Duration::from_secs(3600);
 
 #[cfg(test)]
 mod tests {

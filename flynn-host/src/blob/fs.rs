@@ -104,11 +104,17 @@ impl FsBlobStore {
         Ok(moved)
     }
 
+    /// Removes the tombstones that are older than [`MEMORY_OF_DELETED`]. Call it regularly: each listing reads all tombstones.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Storage`] when the directory cannot be read or changed.
+    pub async fn forget_expired(&self) -> Result<()> {
+        self.forget(BlobInfo::is_expired).await
+    }
+
     /// Removes the blobs and tombstones that are over.
-    pub(super) async fn forget(
-        &self,
-        is_over: impl Fn(&BlobInfo) -> bool + Send + Sync,
-    ) -> Result<()> {
+    async fn forget(&self, is_over: impl Fn(&BlobInfo) -> bool + Send + Sync) -> Result<()> {
         for name in self.names("").await? {
             let _lock = self.lock().await?;
             if self.header(&name).await.is_ok_and(|info| is_over(&info)) {

@@ -72,7 +72,7 @@ impl ReplicatedBlobStore {
                     Ok(fetched) => info!(fetched, "fetched blobs that peers had"),
                     Err(error) => warn!(%error, "could not compare blobs with the peers"),
                 }
-                if let Err(error) = self.local.forget(|info| info.is_expired()).await {
+                if let Err(error) = self.local.forget_expired().await {
                     warn!(%error, "could not forget deleted blobs");
                 }
                 tokio::time::sleep(SYNC_INTERVAL).await;

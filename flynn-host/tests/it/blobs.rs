@@ -556,6 +556,21 @@ async fn the_log_of_a_database_leaves_room_for_other_blobs() {
 }
 
 #[tokio::test]
+async fn only_expired_tombstones_are_forgotten() {
+    let (store, dir) = disk().await;
+    put(&store, "kept", "content").await;
+    put(&store, "recent", "content").await;
+    let now = DeleteOptions::default();
+    store.delete(&name("recent"), now).await.unwrap();
+    let long_ago = DeleteOptions::default().with_version(Version(1));
+    store.delete(&name("old"), long_ago).await.unwrap();
+    let has = |file: &str| dir.path().join("blobs").join(file).exists();
+    assert!(has("old"));
+    store.forget_expired().await.unwrap();
+    assert_eq!(["kept", "recent", "old"].map(has), [true, true, false]);
+}
+
+#[tokio::test]
 async fn tags_and_tombstones_are_copied_before_images() {
     let ((from, _from), (to, _to)) = (disk().await, disk().await);
     for number in 0..8 {

@@ -362,6 +362,7 @@ impl Datastore for Postgres {
         remove(&new)?;
         self.runner.own_dir(&self.settings.dir)?;
         self.initdb(&self.program("initdb")?, &new).await?;
+        self.keep_users_out(&new).await?;
         self.replace_data(&new)
     }
 

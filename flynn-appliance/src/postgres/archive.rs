@@ -233,7 +233,7 @@ fn needed_since(good: &[Good], now_ms: u64) -> Option<u64> {
 
 pub(super) const SYSTEM: &str = "SELECT system_identifier FROM pg_control_system()";
 /// The table whose rows are looked for.
-pub(super) const TRIALS: &str = "backup_trials";
+pub(super) const TRIALS: &str = "public.backup_trials";
 const RETRY: Duration = Duration::from_millis(200);
 const PATIENCE: Duration = Duration::from_secs(120);
 /// How long a replica with room may take to list a blob that another one has stored.

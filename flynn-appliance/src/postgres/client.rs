@@ -56,9 +56,8 @@ impl Databases for PostgresDatabases {
         server
             .create_database(&database.name, &database.user)
             .await?;
-        server
-            .run("REVOKE ALL ON DATABASE postgres, template1 FROM PUBLIC")
-            .await
+        // Earlier releases made the data without this.
+        server.run(KEEP_USERS_OUT).await
     }
 
     async fn set_password(&self, addr: &str, user: &str, password: &Secret) -> Result<()> {
@@ -109,6 +108,8 @@ impl Connection {
         };
         let mut config = Config::new();
         config.user(USER).password(secret.expose()).dbname(database);
+        // Before version 15, any user who gets in can put a function into `public` that we would call instead of the server's own.
+        config.options("-c search_path=pg_catalog");
         let connecting = async {
             let stream = TcpStream::connect(addr).await?;
             // Nothing else ends the wait for an answer when the server's machine dies.
@@ -360,6 +361,8 @@ impl AsyncWrite for ScramOnly {
     }
 }
 
+/// Closes the databases that `initdb` makes to all but superusers.
+pub(super) const KEEP_USERS_OUT: &str = "REVOKE ALL ON DATABASE postgres, template1 FROM PUBLIC";
 /// The limit for each user, which leaves some of the server's 100 connections for the others.
 const MAX_CONNECTIONS: u32 = 20;
 /// How long a session may hold up a drop: the server sends a notice every 5 s.

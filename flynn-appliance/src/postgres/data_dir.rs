@@ -8,7 +8,10 @@ use tokio::{
 };
 
 use super::{
-    IS_COPY, Postgres, SIZE, STANDBY, archive::SYSTEM, client::Connection, settings, versions,
+    IS_COPY, Postgres, SIZE, STANDBY,
+    archive::SYSTEM,
+    client::{Connection, KEEP_USERS_OUT},
+    settings, versions,
 };
 use crate::{
     Datastore as _, Error, Result,
@@ -178,6 +181,18 @@ impl Postgres {
         let made = self.runner.run(program, args).await;
         remove(&password)?;
         made
+    }
+
+    /// Closes the members' database in the data `new`, before any server listens.
+    pub(super) async fn keep_users_out(&self, new: &Path) -> Result<()> {
+        let args = [
+            "-c".to_owned(),
+            r#"echo "$2" | "$0" --single -D "$1" -c exit_on_error=on postgres"#.to_owned(),
+            self.program("postgres")?.display().to_string(),
+            new.display().to_string(),
+            KEEP_USERS_OUT.to_owned(),
+        ];
+        self.runner.run(Path::new("sh"), args).await
     }
 
     fn remove_data(&self) -> Result<()> {

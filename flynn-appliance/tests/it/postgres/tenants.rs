@@ -195,3 +195,25 @@ async fn no_other_user_gets_into_a_database_that_is_being_made() {
     assert!(!was_open.expect("the database is made"));
     server.stop(Stop::AtOnce).await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_database_of_the_members_is_closed_and_its_functions_are_not_called() {
+    let dir = directory();
+    let server = Postgres::new(dir.path().join("1"), address(194, 1), Secret::new(SECRET)).unwrap();
+    server.create().await.unwrap();
+    server.lead(&Writes::Alone).await.unwrap();
+    let mut config = tokio_postgres::Config::new();
+    config.host(server.addr().ip().to_string());
+    config.user("flynn").password(SECRET).dbname("postgres");
+    let (all, connection) = config.connect(tokio_postgres::NoTls).await.unwrap();
+    tokio::spawn(connection);
+    let is_open = "SELECT has_database_privilege('public', 'postgres', 'CONNECT')";
+    let is_open: bool = all.query_one(is_open, &[]).await.unwrap().get(0);
+    assert!(!is_open);
+    // For the argument `NULL`, PostgreSQL prefers this function to its own. A query of its columns would fail.
+    let shadow =
+        "CREATE FUNCTION public.pg_stat_get_activity(text) RETURNS int LANGUAGE sql AS 'SELECT 1'";
+    all.batch_execute(shadow).await.unwrap();
+    server.link().await.unwrap();
+    server.stop(Stop::AtOnce).await.unwrap();
+}

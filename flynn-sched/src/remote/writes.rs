@@ -21,7 +21,7 @@ use crate::{
         mirror::Mirror,
         specs::{Descriptions, StoredJob},
     },
-    transaction::{Applied, Change},
+    transaction::{Applied, Change, Mode},
 };
 
 /// What one commit compares and writes.
@@ -58,6 +58,12 @@ impl Writes {
         };
         for change in &applied.accepted {
             writer.change(change)?;
+        }
+        if transaction.mode == Mode::AllOrNothing && !writer.writes.ops.is_empty() {
+            // The whole rests on its guards, also on those of groups that it does not change.
+            for group in writer.guarded.clone() {
+                writer.expect_group(group);
+            }
         }
         Ok(writer.writes)
     }

@@ -29,7 +29,7 @@ pub struct Proposal<'a> {
     guarded: BTreeSet<GroupId>,
     transaction: Transaction,
     /// Each of them is carried out as a whole, or not at all.
-    wholes: Vec<Transaction>,
+    wholes: Vec<(GroupId, Transaction)>,
     /// The statuses that [`start`](Self::start) and [`start_all`](Self::start_all) note at the end of the round, unless the group is
     /// in `noted` then.
     after_starts: BTreeMap<GroupId, GroupStatus>,
@@ -256,8 +256,7 @@ impl<'a> Proposal<'a> {
         let mut whole = Transaction::on(self.cell).all_or_nothing();
         whole.changes.push(self.guard(group));
         whole.changes.extend(changes);
-        self.guarded.insert(group.clone());
-        self.wholes.push(whole);
+        self.wholes.push((group.clone(), whole));
     }
 
     /// The change that is refused if the group has changed.
@@ -336,7 +335,9 @@ impl<'a> Proposal<'a> {
                 self.write_status(&group, status);
             }
         }
-        let all = std::iter::once(self.transaction).chain(self.wholes);
+        let (groups, wholes): (Vec<_>, Vec<_>) = self.wholes.into_iter().unzip();
+        self.guarded.extend(groups);
+        let all = std::iter::once(self.transaction).chain(wholes);
         let all = all.filter(|transaction| !transaction.is_empty());
         (all.collect(), self.guarded, self.board)
     }

@@ -4,10 +4,13 @@ use std::time::Duration;
 
 use flynn_sched::{
     ClusterState, Group, GroupKind, Host, JobSpec, Placer, Proposal, Resources, Scheduler,
-    SimCluster, sim::Behaviour,
+    SimCluster, Transaction,
+    scheduler::{Agenda, SeededIds},
+    sim::Behaviour,
+    transaction::Change,
 };
 
-use crate::fixture::{group_id, host_id};
+use crate::fixture::{group, group_id, host, host_id};
 
 #[derive(Debug, Default)]
 struct Gangs(Placer);
@@ -53,4 +56,31 @@ fn a_gang_without_room_takes_none_and_starts_when_there_is_some() {
     assert_eq!(cell.counters().started, 4, "{}", cell.log());
     cell.run(&mut [&mut gangs], Duration::from_secs(10));
     assert_eq!(cell.counters().started, 7, "{}", cell.log());
+}
+
+#[test]
+fn a_change_after_a_gang_has_a_guard_of_its_own() {
+    struct GangAndOne;
+    impl Scheduler for GangAndOne {
+        fn name(&self) -> &'static str {
+            "gangs"
+        }
+
+        fn schedule(&mut self, _: &ClusterState, proposal: &mut Proposal<'_>) {
+            for group in proposal.groups() {
+                proposal.start_all(&group, 2, &Placer::default());
+                proposal.start(&group, 1, &Placer::default());
+            }
+        }
+    }
+    let cell = SimCluster::new(1);
+    cell.join(host("h1", 100)).unwrap();
+    cell.put_group(Group {
+        scheduler: Some("gangs".into()),
+        ..group("g", GroupKind::Service { count: 3 }, 1)
+    });
+    let mut ids = SeededIds::new(1);
+    let round = Agenda::default().round(&mut GangAndOne, &cell.state(), 0, &mut ids);
+    let is_guarded = |it: &Transaction| matches!(it.changes[0], Change::ExpectGroup { .. });
+    assert_eq!(round.iter().map(is_guarded).collect::<Vec<_>>(), [true; 2]);
 }

@@ -50,7 +50,7 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`] when `name` is not a segment of a key; else as [`Backend::commit`].
+    /// [`Error::Invalid`] when `name` cannot be part of a key; else as [`Backend::commit`].
     ///
     /// # Cancel safety
     ///

@@ -138,7 +138,7 @@ impl Registration {
         *self.status.borrow()
     }
 
-    /// The present status, then each change; ends with the registration.
+    /// The present status, then each change; ends when the registration is dropped.
     #[must_use]
     pub fn statuses(&self) -> BoxStream<'static, RegistrationStatus> {
         let mut status = self.status.clone();

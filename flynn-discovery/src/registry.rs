@@ -227,7 +227,8 @@ impl Registry {
     /// Registers an instance and keeps it registered until the [`Registration`] is dropped.
     ///
     /// Creates the service, led by its oldest instance, if it is absent. An instance of the same id is replaced: it
-    /// keeps its place in the order, and its former registration ends as [`RegistrationStatus::Replaced`].
+    /// keeps its place in the order, and its former registration ends as [`RegistrationStatus::Replaced`]. That takes about one time
+    /// to live; if the new one is gone by then, the former one registers again.
     ///
     /// [`RegistrationStatus::Replaced`]: crate::RegistrationStatus::Replaced
     ///

@@ -182,7 +182,7 @@ pub(crate) fn stranded_omni(state: &ClusterState, app: &App, release: &Release) 
     omni.find_map(|(name, _)| {
         let group = group_id(&app.id, &release.id, name).ok()?;
         let live = serving(state, &group).filter(|(job, _)| !is_lost(state, job));
- let mut hosts = live.map(|(_, it)| &it.host);
+        let mut hosts = live.map(|(_, it)| &it.host);
         let host = hosts.find(|it| it.unhealthy.is_some() && !it.is_draining)?;
         let (id, why) = (&host.id, host.unhealthy.as_ref()?);
         Some(format!(

@@ -61,10 +61,21 @@ fn cache_gb(text: &str) -> Result<f64> {
 fn memory(text: &str) -> Result<String> {
     let size = text.to_ascii_lowercase();
     let number = size.trim_end_matches(|it: char| !it.is_ascii_digit());
-    let is_known_unit = ["", "b", "k", "kb", "m", "mb", "g", "gb"].contains(&&size[number.len()..]);
+    let unit = UNITS.iter().find(|it| it.0 == &size[number.len()..]);
+    let count = number
+        .parse::<u64>()
+        .ok()
+        .filter(|_| !number.starts_with('+'));
+    let bytes = count
+        .zip(unit)
+        .and_then(|(count, unit)| count.checked_mul(unit.1));
+    let bytes = bytes.with_context(|| {
+        format!("MAXMEMORY={text} is not a size that Redis takes: give a whole number with kb, mb or gb, such as 1500mb")
+    })?;
+    // 0 means no limit.
     ensure!(
-        is_known_unit && !number.is_empty() && number.bytes().all(|it| it.is_ascii_digit()),
-        "MAXMEMORY={text} is not a size that Redis takes: give a whole number with kb, mb or gb, such as 1500mb"
+        bytes == 0 || bytes >= MIN_MEMORY_BYTES,
+        "MAXMEMORY={text} is less than 10 MB, so Redis would soon refuse all writes: give a larger size with its unit, such as 500mb"
     );
     Ok(size)
 }
@@ -72,6 +83,19 @@ fn memory(text: &str) -> Result<String> {
 const DEFAULT_CACHE_GB: &str = "0.25";
 /// How much each Redis may hold.
 const DEFAULT_MEMORY: &str = "100mb";
+/// An empty Redis takes some MB of its limit already.
+const MIN_MEMORY_BYTES: u64 = 10_000_000;
+/// The units of Redis, in bytes.
+const UNITS: [(&str, u64); 8] = [
+    ("", 1),
+    ("b", 1),
+    ("k", 1000),
+    ("kb", 1 << 10),
+    ("m", 1_000_000),
+    ("mb", 1 << 20),
+    ("g", 1_000_000_000),
+    ("gb", 1 << 30),
+];
 
 #[cfg(test)]
 mod tests {
@@ -95,7 +119,7 @@ mod tests {
 
     #[test]
     fn a_size_that_the_server_would_refuse_is_refused() {
-        for size in ["0", "1000000", "500mb", "1G", "2GB"] {
+        for size in ["0", "10000000", "10m", "500mb", "1G", "2GB"] {
             assert!(is_taken(Kind::Redis, &[("MAXMEMORY", size)]), "{size}");
         }
         for size in ["1.5gb", "1GiB", "1tb", "5 mb", "+5", "-1", "mb"] {
@@ -106,6 +130,13 @@ mod tests {
         }
         for size in ["1G", "0.1", "10001", "nan"] {
             assert!(!is_taken(Kind::Mongodb, &[("CACHE_GB", size)]), "{size}");
+        }
+    }
+
+    #[test]
+    fn a_size_that_would_stop_all_writes_is_refused() {
+        for size in ["500", "500kb", "9mb"] {
+            assert!(!is_taken(Kind::Redis, &[("MAXMEMORY", size)]), "{size}");
         }
     }
 

@@ -10,7 +10,9 @@ use std::{
     io::{self, BufRead as _, BufReader, PipeReader},
     net::SocketAddr,
     path::{Path, PathBuf},
+    process::Stdio,
     thread,
+    time::Duration,
 };
 
 use async_trait::async_trait;
@@ -18,9 +20,10 @@ use bson::{Document, doc};
 use flynn_discovery::{InstanceId, http::Secret};
 use rustix::process::Signal;
 use tokio::{
+    io::AsyncReadExt as _,
     sync::{Mutex, mpsc, oneshot},
     task::JoinSet,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
 pub use self::client::MongodbDatabases;
@@ -119,6 +122,39 @@ impl Mongodb {
     pub fn with_archive(mut self, archive: Archive) -> Self {
         self.archive = Some(archive);
         self
+    }
+
+    /// Checks that the server's program is `mongod`, by running it with `--version` as the server's user. No data are touched.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] when it is another program or does not end, and [`Error::Program`] when it fails.
+    pub async fn check_program(&self) -> Result<()> {
+        let said = timeout(VERSION_TIMEOUT, self.version()).await;
+        let why = match said.ok().transpose()? {
+            Some(said) if said.contains("db version") => return Ok(()),
+            Some(_) => {
+                "it is not MongoDB's server, whose --version says `db version`: name the program mongod"
+            }
+            None => {
+                "it does not answer to --version in time: check that it is the program mongod, and try again"
+            }
+        };
+        let what = self.mongod.display().to_string();
+        Err(Error::Invalid { what, why })
+    }
+
+    /// What the server's program prints for `--version`.
+    async fn version(&self) -> Result<String> {
+        let (args, streams) = (["--version".to_owned()], (Stdio::null(), Stdio::piped()));
+        let mut tool = self.runner.spawn(&self.mongod, args, streams)?;
+        let mut said = Vec::new();
+        if let Some(output) = tool.stdout.take() {
+            let read = output.take(MAX_VERSION_BYTES).read_to_end(&mut said).await;
+            read.map_err(|source| file(&self.mongod, source))?;
+        }
+        self.runner.finish(&self.mongod, tool).await?;
+        Ok(String::from_utf8_lossy(&said).into_owned())
     }
 
     /// Replaces the data by an empty directory that is marked as unfinished.
@@ -378,6 +414,10 @@ fn forward(log: PipeReader) {
         }
     }
 }
+
+/// How long `mongod --version` may take. The program is large, and its disk may be slow.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_VERSION_BYTES: u64 = 64 << 10;
 
 const INSTALL: &str =
     "install MongoDB 7 or later and its database tools, from mongodb.com or conda-forge";

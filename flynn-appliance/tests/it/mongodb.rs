@@ -143,3 +143,14 @@ fn a_mongod_that_is_missing_is_named_with_what_to_install() {
     let expected = "/nowhere/mongod is not installed: install MongoDB";
     assert!(error.starts_with(expected), "{error}");
 }
+
+#[tokio::test]
+async fn another_program_is_not_taken_for_mongod() {
+    if !is_installed() {
+        return;
+    }
+    let (dir, other) = (directory(), Some(Path::new("/bin/true")));
+    let server = Mongodb::new(dir.path(), address(112, 1), Secret::new(SECRET), other).unwrap();
+    let error = server.check_program().await.unwrap_err().to_string();
+    assert!(error.contains("is not MongoDB's server"), "{error}");
+}

@@ -47,10 +47,13 @@ pub async fn main() -> Result<()> {
     let kind = kind.context("name a kind of database: postgres, mariadb, mongodb or redis")?;
     let job = JobEnv::from_env()?;
     let data_dir = PathBuf::from(job_env::variable("FLYNN_VOLUME_DATA")?);
+    // The server is another user, who may not see our directory.
+    env::set_current_dir("/")?;
     // Before we listen, so that a job with a wrong setting neither replaces a server that runs nor is taken for a provider.
     let (settings, secret) = Settings::read(kind, |name| env::var(name).ok())?;
     if matches!(kind, Kind::Mongodb) {
-        shared::mongod(&job, &data_dir, &secret)?;
+        let server = shared::mongod(&job, &data_dir, &secret)?;
+        server.check_program().await?;
     }
     let listener = job.listen("PORT", "provider of databases").await?;
     let _following = job.follow_admissions();
@@ -69,8 +72,6 @@ pub async fn main() -> Result<()> {
             () = stopping.cancelled() => return Ok(()),
         }
     }
-    // The server is another user, who may not see our directory.
-    env::set_current_dir("/")?;
     let blobs: Arc<dyn BlobStore> = Arc::new(blobs::of_part(&job)?);
     let place = Place {
         blobs: Arc::clone(&blobs),

@@ -237,7 +237,7 @@ impl Bootstrap {
                 && *present != wanted
             {
                 return Err(Error::refused(format!(
-                    "app {} is deployed with {name}={present}, and these options ask for {wanted}: repeat a bootstrap with the values that are deployed",
+                    "app {} is deployed with {name}={present}, and these options ask for {wanted}: repeat a bootstrap with the values that are deployed. Another domain or port needs a new cell, which begins empty: see \"Use a machine again\" in docs/recovery.md",
                     step.id
                 )));
             }

@@ -109,7 +109,7 @@ async fn a_repeated_bootstrap_with_other_options_is_refused() {
     let error = run(start(&world, "81")).await.unwrap_err();
     assert_eq!(
         error.to_string(),
-        "app part is deployed with PORT=80, and these options ask for 81: repeat a bootstrap with the values that are deployed"
+        "app part is deployed with PORT=80, and these options ask for 81: repeat a bootstrap with the values that are deployed. Another domain or port needs a new cell, which begins empty: see \"Use a machine again\" in docs/recovery.md"
     );
 }
 

@@ -409,8 +409,12 @@ async fn join(
     Ok(())
 }
 
-/// Refuses an address on which the daemon could not listen.
+/// Refuses an address on which the daemon could not listen, or not be reached.
 fn check_is_own(addr: IpAddr) -> Result<()> {
+    ensure!(
+        !addr.to_canonical().is_unspecified(),
+        "other hosts and jobs cannot reach this machine at {addr}: name one address that `ip address` shows"
+    );
     ensure!(
         UdpSocket::bind((addr, 0)).is_ok(),
         "this machine does not have the address {addr}: name one that `ip address` shows, which in many clouds is only a private one"
@@ -599,6 +603,13 @@ mod tests {
     fn an_address_that_the_machine_lacks_is_refused() {
         super::check_is_own([127, 0, 0, 1].into()).unwrap();
         super::check_is_own([203, 0, 113, 77].into()).unwrap_err();
+    }
+
+    #[test]
+    fn an_unspecified_address_is_refused() {
+        for addr in ["0.0.0.0", "::"] {
+            super::check_is_own(addr.parse().unwrap()).unwrap_err();
+        }
     }
 
     #[test]

@@ -83,10 +83,7 @@ pub async fn keep_in_bucket(operator: &Operator, cell: &str, options: Options) -
                 old_store.head(&mark).await.is_err(),
                 "bucket {old} answers and is not lost, so the blobs stay there: to change only its key, leave out --old-is-lost"
             );
-            claim(&store, cell).await.with_context(unusable)?;
-            // PostgreSQL's servers remember the last fork, which the new bucket lacks. Without a later one, they would store
-            // their log where no trial looks for it.
-            Archive::fork(&store).await.with_context(unusable)?;
+            fork_and_claim(&store, cell).await.with_context(unusable)?;
             format!(
                 "The cell keeps its blobs in bucket {name} now; none were copied. Deploy each app again, and make a backup."
             )
@@ -126,8 +123,29 @@ pub async fn keep_in_bucket(operator: &Operator, cell: &str, options: Options) -
     Ok(())
 }
 
-/// Marks the bucket as this cell's, and reads the mark back. Two cells in one bucket would collect each other's blobs.
-async fn claim(store: &S3BlobStore, cell: &str) -> Result<()> {
+/// Prepares a bucket that replaces a lost one.
+async fn fork_and_claim(store: &dyn BlobStore, cell: &str) -> Result<()> {
+    check_owner(store, cell).await?;
+    // PostgreSQL's servers remember the last fork, which the new bucket lacks. Without a later one, they would store
+    // their log where no trial looks for it.
+    Archive::fork(store).await?;
+    // The mark comes last: with it, a bucket of the old name no longer counts as lost, and a repeat would not fork.
+    claim(store, cell).await
+}
+
+/// Marks the bucket as this cell's, and reads the mark back.
+async fn claim(store: &dyn BlobStore, cell: &str) -> Result<()> {
+    check_owner(store, cell).await?;
+    let owner = BlobName::parse(MARK)?;
+    let body = body_of(cell.to_owned());
+    store.put(&owner, body, PutOptions::new()).await?;
+    let read = store.get(&owner).await?.bytes(1024).await?;
+    ensure!(read == cell, "it does not return what was written");
+    Ok(())
+}
+
+/// Refuses another cell's bucket. Two cells in one bucket would collect each other's blobs.
+async fn check_owner(store: &dyn BlobStore, cell: &str) -> Result<()> {
     let owner = BlobName::parse(MARK)?;
     let digest = Digest::of(cell.as_bytes());
     match store.head(&owner).await {
@@ -137,10 +155,6 @@ async fn claim(store: &S3BlobStore, cell: &str) -> Result<()> {
             "it has the blobs of another cell: name one that is empty"
         ),
     }
-    let body = body_of(cell.to_owned());
-    store.put(&owner, body, PutOptions::new()).await?;
-    let read = store.get(&owner).await?.bytes(1024).await?;
-    ensure!(read == cell, "it does not return what was written");
     Ok(())
 }
 
@@ -320,3 +334,20 @@ pub(crate) async fn make_capability_key(store: &dyn Backend) -> Result<Capabilit
 pub(crate) const SETTINGS: &str = "blobs/";
 pub(crate) const CAPABILITIES: &str = "blobs/capabilities";
 pub(crate) const BUCKET: &str = "blobs/bucket";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_owner_of_a_bucket_writes_a_fork_into_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = FsBlobStore::open(dir.path()).await.unwrap();
+        claim(&store, "one").await.unwrap();
+        for (cell, count) in [("other", 1), ("one", 2)] {
+            assert_eq!(fork_and_claim(&store, cell).await.is_ok(), cell == "one");
+            let all = blob::list_all(&store, ListOptions::default()).await;
+            assert_eq!(all.unwrap().len(), count, "{cell}");
+        }
+    }
+}

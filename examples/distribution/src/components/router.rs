@@ -11,7 +11,7 @@ use std::{
     sync::Arc,
 };
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use flynn_controller::platform::is_route_port;
 use flynn_discovery::{
     cli::program,
@@ -33,6 +33,9 @@ pub async fn main() -> Result<()> {
     let job = JobEnv::from_env()?;
     let port = job_env::port("HTTP_PORT", 80)?;
     let https_port = job_env::port("HTTPS_PORT", 443)?;
+    // Before we listen, so that a router with a wrong setting gets no visitors and replaces no other.
+    floating_addr(&env::var(FLOATING_ADDRESS).unwrap_or_default())?;
+    let has_proxy_protocol = proxy_protocol(&env::var("PROXY_PROTOCOL").unwrap_or_default())?;
     let addrs = BTreeSet::from([job.host_addr, job.addr]);
     let listen = |port| {
         let listen = |addr: &IpAddr| {
@@ -74,7 +77,7 @@ pub async fn main() -> Result<()> {
     let trusted: Result<Vec<Network>, _> = trusted.map(str::parse).collect();
     let mut builder = Router::builder(routes, Arc::new(job.registry.with_shared_watch()))
         .with_trusted_proxies(trusted.context("TRUSTED_PROXIES lists networks")?);
-    if env::var("PROXY_PROTOCOL").is_ok_and(|value| value == "true") {
+    if has_proxy_protocol {
         builder = builder.with_proxy_protocol();
     }
     // The release of an older cluster has none until the upgrade renews it.
@@ -113,4 +116,42 @@ pub async fn main() -> Result<()> {
     stopping.cancel();
     serving.await??;
     Ok(())
+}
+
+/// Parses the variable [`FLOATING_ADDRESS`]. An empty one means none.
+pub(crate) fn floating_addr(text: &str) -> Result<Option<IpAddr>> {
+    let addr = (!text.is_empty()).then(|| text.parse::<IpAddr>());
+    addr.transpose().with_context(|| {
+        format!("{FLOATING_ADDRESS}={text} is not an address: give one such as 10.0.0.100, without a prefix length or a port")
+    })
+}
+
+fn proxy_protocol(text: &str) -> Result<bool> {
+    match text {
+        "true" => Ok(true),
+        "" | "false" => Ok(false),
+        _ => bail!("PROXY_PROTOCOL={text} is not understood: give true or false"),
+    }
+}
+
+/// The routers' variable from which the hosts' daemons learn the floating address.
+pub(crate) const FLOATING_ADDRESS: &str = "FLOATING_ADDRESS";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_setting_that_is_not_understood_is_refused() {
+        assert_eq!(floating_addr("").unwrap(), None);
+        assert!(floating_addr("10.0.0.100").unwrap().is_some());
+        floating_addr("10.0.0.100/24").unwrap_err();
+        assert!(proxy_protocol("true").unwrap());
+        for text in ["", "false"] {
+            assert!(!proxy_protocol(text).unwrap(), "{text}");
+        }
+        for text in ["1", "True"] {
+            proxy_protocol(text).unwrap_err();
+        }
+    }
 }

@@ -19,7 +19,10 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::identity::role_of;
+use crate::{
+    components::router::{FLOATING_ADDRESS, floating_addr},
+    identity::role_of,
+};
 
 /// The cell's routers, with the domain and the floating address from their release's variables.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -102,8 +105,7 @@ pub(super) async fn follow(cell: Arc<dyn Cluster>, told: watch::Sender<Routers>)
 fn told_by(state: &ClusterState, told: &watch::Sender<Routers>) -> BTreeSet<SocketAddr> {
     let is_router = |job: &&Arc<Job>| role_of(&job.spec) == Some("router") && !job.is_stopping;
     let jobs: Vec<&Arc<Job>> = state.jobs().filter(is_router).collect();
-    // While a new release is deployed, it decides.
-    let newest = jobs.iter().max_by_key(|job| (job.placed_at_ms, &job.id));
+    let newest = deciding(&jobs);
     let setting = |name: &str| {
         let value = newest?.spec.env.get(name)?;
         (!value.is_empty()).then_some(value)
@@ -114,12 +116,21 @@ fn told_by(state: &ClusterState, told: &watch::Sender<Routers>) -> BTreeSet<Sock
     told.send_if_modified(|routers| {
         let before = routers.clone();
         routers.domain = setting("DOMAIN").cloned();
-        routers.floating_addr = setting("FLOATING_ADDRESS").and_then(|addr| addr.parse().ok());
+        routers.floating_addr = setting(FLOATING_ADDRESS).and_then(|addr| addr.parse().ok());
         routers.hosts.retain(|addr, _| addrs.contains(addr));
         *routers != before
     });
     let at_port = |addr| SocketAddr::new(addr, port.unwrap_or(80));
     addrs.into_iter().map(at_port).collect()
+}
+
+/// The router whose settings count. While a new release is deployed, it decides, unless its floating address makes it fail.
+fn deciding<'j>(jobs: &[&'j Arc<Job>]) -> Option<&'j Arc<Job>> {
+    jobs.iter().copied().max_by_key(|job| {
+        let text = job.spec.env.get(FLOATING_ADDRESS);
+        let can_start = text.is_none_or(|text| floating_addr(text).is_ok());
+        (can_start, job.placed_at_ms, job.id.clone())
+    })
 }
 
 /// Does a router answer there?
@@ -140,3 +151,35 @@ async fn hangs_up(addr: SocketAddr) -> std::io::Result<usize> {
 const INTERVAL: Duration = Duration::from_millis(250);
 /// How long a router may take to answer.
 const PATIENCE: Duration = Duration::from_millis(700);
+
+#[cfg(test)]
+mod tests {
+    use flynn_sched::{GroupId, HostId, JobId, JobSpec};
+
+    use super::*;
+
+    #[test]
+    fn the_newest_router_decides_unless_its_floating_address_is_wrong() {
+        let router = |placed_at_ms: u64, addr: &str| {
+            let mut spec = JobSpec::default();
+            spec.env
+                .insert(FLOATING_ADDRESS.to_owned(), addr.to_owned());
+            let (id, group) = (
+                JobId::parse("job").unwrap(),
+                GroupId::parse("edge").unwrap(),
+            );
+            let mut job = Job::new(id, group, HostId::parse("host1").unwrap(), spec);
+            job.placed_at_ms = placed_at_ms;
+            Arc::new(job)
+        };
+        let old = router(1, "10.0.0.100");
+        for (addr, decides) in [("10.0.0.101", 2), ("", 2), ("10.0.0.100/24", 1)] {
+            let new = router(2, addr);
+            assert_eq!(
+                deciding(&[&old, &new]).unwrap().placed_at_ms,
+                decides,
+                "{addr}"
+            );
+        }
+    }
+}

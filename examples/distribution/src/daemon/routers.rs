@@ -116,7 +116,8 @@ fn told_by(state: &ClusterState, told: &watch::Sender<Routers>) -> BTreeSet<Sock
     told.send_if_modified(|routers| {
         let before = routers.clone();
         routers.domain = setting("DOMAIN").cloned();
-        routers.floating_addr = setting(FLOATING_ADDRESS).and_then(|addr| addr.parse().ok());
+        let named = setting(FLOATING_ADDRESS).and_then(|addr| addr.parse().ok());
+        routers.floating_addr = named.filter(|addr| may_float(*addr, before.floating_addr, state));
         routers.hosts.retain(|addr, _| addrs.contains(addr));
         *routers != before
     });
@@ -131,6 +132,15 @@ fn deciding<'j>(jobs: &[&'j Arc<Job>]) -> Option<&'j Arc<Job>> {
         let can_start = text.is_none_or(|text| floating_addr(text).is_ok());
         (can_start, job.placed_at_ms, job.id.clone())
     })
+}
+
+/// A host's own address stays with it. For a worker, `state` has the address with which it was admitted.
+///
+/// A worker names that address itself, so one that joins with the `present` floating address does not take it from the cell.
+fn may_float(addr: IpAddr, present: Option<IpAddr>, state: &ClusterState) -> bool {
+    let hosts = state.hosts();
+    let mut owners = hosts.filter(|it| it.host.addr.parse::<IpAddr>() == Ok(addr));
+    owners.all(|it| it.host.is_worker && present == Some(addr))
 }
 
 /// Does a router answer there?
@@ -154,9 +164,21 @@ const PATIENCE: Duration = Duration::from_millis(700);
 
 #[cfg(test)]
 mod tests {
-    use flynn_sched::{GroupId, HostId, JobId, JobSpec};
+    use flynn_sched::{GroupId, Host, HostId, JobId, JobSpec, Resources};
 
     use super::*;
+
+    #[test]
+    fn a_worker_keeps_its_address_and_cannot_claim_the_floating_one() {
+        let addr = IpAddr::from([10, 0, 0, 7]);
+        let mut worker = Host::new(HostId::parse("work1").unwrap(), Resources::default());
+        worker.addr = addr.to_string();
+        worker.is_worker = true;
+        let state = ClusterState::default().host_joined(worker, 1).unwrap();
+        assert!(may_float([10, 0, 0, 100].into(), None, &state));
+        assert!(!may_float(addr, None, &state));
+        assert!(may_float(addr, Some(addr), &state));
+    }
 
     #[test]
     fn the_newest_router_decides_unless_its_floating_address_is_wrong() {

@@ -54,7 +54,6 @@ pub struct Options {
     #[arg(
         required = true,
         trailing_var_arg = true,
-        allow_hyphen_values = true,
         value_name = "IMAGE-OR-COMMAND"
     )]
     command: Vec<String>,
@@ -226,3 +225,20 @@ const NOT_FOUND: i32 = 127;
 const SETTLE: Duration = Duration::from_secs(3);
 /// How long to wait for the jobs of a service.
 const TIMEOUT: Duration = Duration::from_secs(60);
+
+#[cfg(test)]
+mod tests {
+    use clap::Args as _;
+
+    use super::Options;
+
+    #[test]
+    fn a_misspelt_option_is_not_taken_for_the_command() {
+        let is_taken = |line: &str| {
+            let command = Options::augment_args(clap::Command::new("run"));
+            command.try_get_matches_from(line.split(' ')).is_ok()
+        };
+        assert!(is_taken("run --name web server --cuont 3"));
+        assert!(!is_taken("run --name web --cuont 3 server"));
+    }
+}

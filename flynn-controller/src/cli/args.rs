@@ -423,7 +423,7 @@ pub(crate) enum CronCommand {
         /// Minute, hour, day of month, month and day of week; or @hourly, @daily, @weekly, ….
         schedule: String,
         /// The command and its arguments.
-        #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
+        #[arg(required = true, trailing_var_arg = true)]
         command: Vec<String>,
     },
     /// Do not run a command any more.
@@ -459,7 +459,7 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "TYPE")]
     pub(crate) mounts_from: Option<String>,
     /// The command.
-    #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
+    #[arg(required = true, trailing_var_arg = true)]
     pub(crate) command: Vec<String>,
 }
 

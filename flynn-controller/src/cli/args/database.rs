@@ -274,6 +274,14 @@ mod tests {
     }
 
     #[test]
+    fn only_a_client_gets_unknown_options_before_any_command() {
+        let is_taken = |line: &str| Cli::try_parse_from(line.split(' ')).is_ok();
+        assert!(is_taken("flynn pg psql --csv"));
+        assert!(!is_taken("flynn run -d --mount-from web ./migrate"));
+        assert!(!is_taken("flynn cron add @daily --zoen UTC ./report"));
+    }
+
+    #[test]
     fn a_restore_accepts_yes() {
         for kind in ["pg", "mysql", "mongodb", "redis"] {
             for yes in ["-y", "--yes"] {

@@ -458,7 +458,7 @@ async fn check_majority(operator: &Operator, state: &ClusterState, host: &Host) 
     }
     let remedy = match down.first() {
         Some(addr) => format!("start the server at {addr}, or remove it if it is gone for good"),
-        None => "let servers join until `flynn-host list` shows two followers".to_owned(),
+        None => "let servers join until `flynn-host list` shows two followers; to keep only one of three servers, drain both others before you remove either".to_owned(),
     };
     bail!(
         "the store would have no majority without host {}, so keep its daemon running: first {remedy}",

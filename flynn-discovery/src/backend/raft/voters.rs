@@ -16,6 +16,8 @@ pub struct Candidate {
     pub zone: Option<String>,
     /// How long nothing was heard of it; `None` while it lives.
     pub silent: Option<Duration>,
+    /// Is it being emptied? That alone moves no vote, but of equal voters it loses its seat first.
+    pub is_draining: bool,
 }
 
 /// One change on the way to the right voters.
@@ -89,8 +91,9 @@ fn choose(hosts: &[Candidate], votes: impl Fn(&Candidate) -> bool) -> Vec<&Candi
     let mut chosen = Vec::new();
     while chosen.len() < seats(hosts) {
         let rank = |at: &usize| {
-            let in_zone = zones.get(&left[*at].zone.as_deref()).copied();
-            (is_lost(left[*at]), in_zone.unwrap_or(0), !votes(left[*at]))
+            let host = left[*at];
+            let in_zone = zones.get(&host.zone.as_deref()).copied().unwrap_or(0);
+            (is_lost(host), in_zone, !votes(host), host.is_draining)
         };
         let Some(best) = (0..left.len()).min_by_key(rank) else {
             break;
@@ -134,6 +137,7 @@ mod tests {
             addr: format!("host{i}:1"),
             zone: (zone > 0).then(|| zone.to_string()),
             silent: silent.map(Duration::from_secs),
+            is_draining: false,
         }
     }
 
@@ -225,6 +229,19 @@ mod tests {
         let mut members: Vec<_> = hosts.iter().map(voter).collect();
         settle(&hosts, &mut members);
         assert_eq!(voters(&members), ["host0"]);
+    }
+
+    #[test]
+    fn a_drain_moves_no_vote_but_decides_which_of_two_voters_remains() {
+        let mut hosts: Vec<_> = (0..4).map(|i| host(i, 0, None)).collect();
+        hosts[0].is_draining = true;
+        let voter = |host| member(host, MemberRole::Voter);
+        let mut members: Vec<_> = hosts[..3].iter().map(voter).collect();
+        assert_eq!(next_change(&hosts, &members), None);
+        assert_eq!(next_change(&hosts[..2], &members[..1]), None);
+        members.pop();
+        settle(&hosts[..2], &mut members);
+        assert_eq!(voters(&members), ["host1"]);
     }
 
     #[test]

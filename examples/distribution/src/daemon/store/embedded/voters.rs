@@ -93,6 +93,7 @@ impl Embedded {
                 addr,
                 zone: known.host.zone.as_ref().map(ToString::to_string),
                 silent: known.lost_since_ms.map(silent).or(waited),
+                is_draining: known.host.is_draining,
             }
         });
         let mut hosts: Vec<Candidate> = known.collect();
@@ -109,6 +110,7 @@ impl Embedded {
                 addr,
                 zone: None,
                 silent: Some(since.elapsed()),
+                is_draining: false,
             });
         }
         // One after the other at once: while two vote, the loss of either stops the store.

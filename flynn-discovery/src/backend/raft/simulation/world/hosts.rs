@@ -113,6 +113,7 @@ impl World {
             addr: member.peer.addr.clone(),
             zone: None,
             silent: member.running.is_none().then_some(Duration::ZERO),
+            is_draining: false,
         };
         let hosts: Vec<_> = self.members.iter().map(host).collect();
         next_change(&hosts, members)

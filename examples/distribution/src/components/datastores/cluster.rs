@@ -208,7 +208,8 @@ pub(crate) async fn clusters_without_reserve(
         |now: &Status, after: &Status| after.peers.len() < now.peers.len() && lacks_pair(after);
     let mut short = Vec::new();
     for service in affected_clusters(store, gone, is_short).await? {
-        if is_in_use(store, &ServiceName::parse(service.as_str())?).await? {
+        let name = ServiceName::parse(service.as_str())?;
+        if has_database(store, &name, |it| it.removed_at.is_none()).await? {
             short.push(service);
         }
     }
@@ -248,8 +249,10 @@ async fn affected_clusters(
             .and_then(|key| key.strip_suffix("/state"));
         if let Some(service) = service.and_then(|it| ServiceName::parse(it).ok())
             && let status = Status::read(&**store, &service).await?
-            // The state outlives a cluster that was stopped because nobody needs it.
-            && (!status.peers.is_empty() || is_in_use(store, &service).await?)
+            // A stopped cluster needs the same members when it starts again. Only a deleted Redis never starts again.
+            && (!status.peers.is_empty()
+                || Kind::named(service.as_str()).is_some()
+                || has_database(store, &service, |_| true).await?)
         {
             let mut after = status.clone();
             // Their leases may not have ended yet.
@@ -260,15 +263,19 @@ async fn affected_clusters(
     Ok(affected)
 }
 
-/// Does an app have a database in the cluster `service`?
-async fn is_in_use(store: &Arc<dyn Backend>, service: &ServiceName) -> anyhow::Result<bool> {
+/// Has the cluster `service` a database for which `counts` holds? Removed ones are offered too, until they are deleted.
+async fn has_database(
+    store: &Arc<dyn Backend>,
+    service: &ServiceName,
+    counts: fn(&flynn_controller::model::Resource) -> bool,
+) -> anyhow::Result<bool> {
     let apps = flynn_controller::Store::new(Arc::clone(store));
     let (providers, resources) = (apps.providers().await?, apps.resources().await?);
-    let mut in_use = resources.iter().filter(|it| it.removed_at.is_none());
-    Ok(in_use.any(|resource| {
-        Kind::of(resource, &providers)
-            .and_then(|kind| Cluster::service_of(kind, &resource.external_id).ok())
-            .is_some_and(|it| it == *service)
+    Ok(resources.iter().any(|resource| {
+        counts(resource)
+            && Kind::of(resource, &providers)
+                .and_then(|kind| Cluster::service_of(kind, &resource.external_id).ok())
+                .is_some_and(|it| it == *service)
     }))
 }
 
@@ -498,13 +505,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_cluster_without_members_waits_if_an_app_has_a_database_in_it() {
+    async fn a_cluster_without_members_waits_unless_it_is_a_deleted_redis() {
         let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
         let put = async |key: String, value: serde_json::Value| {
             let (key, value) = (Key::parse(key).unwrap(), value.to_string().into());
             store.put(&key, value, Condition::Any).await.unwrap();
         };
-        for service in ["mariadb", "postgres", "redis-dbold", "redis-dbshop"] {
+        for service in [
+            "mariadb",
+            "postgres",
+            "redis-dbkept",
+            "redis-dbold",
+            "redis-dbshop",
+        ] {
             let state = json!({ "generation": 2, "primary": "1", "sync": "2" });
             put(format!("datastores/{service}/state"), state).await;
         }
@@ -516,7 +529,13 @@ mod tests {
                 json!({ "id": name, "name": name, "provider": kind, "external_id": name });
             put(format!("controller/resources/{name}"), resource).await;
         }
+        let now = Time::now();
+        let removed = json!({ "id": "dbkept", "name": "dbkept", "provider": "redis", "external_id": "dbkept", "removed_at": now });
+        put("controller/resources/dbkept".to_owned(), removed).await;
         let waiting = waiting_clusters(&store, &["10.0.0.1"]).await.unwrap();
-        assert_eq!(waiting, ["postgres", "redis-dbshop"]);
+        assert_eq!(
+            waiting,
+            ["mariadb", "postgres", "redis-dbkept", "redis-dbshop"]
+        );
     }
 }

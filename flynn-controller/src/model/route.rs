@@ -174,6 +174,7 @@ impl NewRoute {
 /// Warnings about paths that lack a protection of their domain, after `changed` was added to `routes` or updated.
 ///
 /// A path has rules of its own, so that a site with a password can have an open path for health checks or webhooks.
+/// If `changed` is closed, the open routes that lead past it to its service are named too.
 #[must_use]
 pub fn open_paths(routes: &[Route], changed: &Route) -> Vec<String> {
     let protections = |rule: &HttpRule| {
@@ -205,5 +206,88 @@ pub fn open_paths(routes: &[Route], changed: &Route) -> Vec<String> {
             }
         }
     }
+    warnings.extend(open_beside(routes, changed));
     warnings
+}
+
+/// A warning that names the open routes by which visitors reach what `changed` keeps closed.
+fn open_beside(routes: &[Route], changed: &Route) -> Option<String> {
+    let closed = changed.rule.as_http().filter(|it| it.policy.is_closed())?;
+    let covers =
+        |outer: &HttpRule, inner: &HttpRule| inner.path.as_str().starts_with(outer.path.as_str());
+    let leads_past = |open: &HttpRule| {
+        if open.domain == closed.domain {
+            // The open paths of a closed domain have a warning of their own.
+            return closed.path != PathPrefix::root() && covers(closed, open);
+        }
+        let rules = routes.iter().filter_map(|it| it.rule.as_http());
+        let chosen = rules
+            .filter(|it| it.domain == open.domain && covers(it, closed))
+            .max_by_key(|it| it.path.as_str().len());
+        covers(closed, open) || chosen.is_some_and(|it| it.path == open.path)
+    };
+    let is_open = |rule: &HttpRule| {
+        // A redirect to the route's own domain only changes the scheme.
+        let own = format!("://{}", rule.domain);
+        let to = rule.policy.redirect_to.as_ref();
+        !rule.policy.is_closed() && to.is_none_or(|to| to.to_string().ends_with(&own))
+    };
+    let name = |rule: &HttpRule| {
+        format!(
+            "{}{}",
+            rule.domain,
+            rule.path.as_str().trim_end_matches('/')
+        )
+    };
+    let open: Vec<_> = routes
+        .iter()
+        .filter(|it| it.service == changed.service)
+        .filter_map(|it| it.rule.as_http())
+        .filter(|it| is_open(it) && leads_past(it))
+        .map(name)
+        .collect();
+    (!open.is_empty()).then(|| {
+        format!(
+            "{} is closed, but visitors still reach its service through {}: use `flynn route update` or `flynn route remove` there, if you want that closed too.",
+            name(closed),
+            open.join(", ")
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn route(domain: &str, path: &str, service: &str, maintenance: Option<&str>) -> Route {
+        let mut new = NewRoute::http(domain, service);
+        new.path = path.to_owned();
+        new.policy.maintenance = maintenance.map(str::to_owned);
+        serde_json::from_value(serde_json::to_value(new).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn a_closed_route_names_the_open_ones_that_lead_past_it() {
+        let closed = Some("Soon.");
+        let moved = HttpPolicy {
+            redirect_to: Some("https://a.test".parse().unwrap()),
+            ..HttpPolicy::default()
+        };
+        let routes = [
+            route("a.test", "/admin", "web", closed),
+            route("staging.test", "/", "web", closed),
+            route("a.test", "/", "web", None),
+            route("b.test", "/", "web", None),
+            route("b.test", "/api", "web", None),
+            route("c.test", "/", "web", None),
+            route("c.test", "/admin", "web", closed),
+            route("other.test", "/", "other", None),
+            route("moved.test", "/", "web", None).with_policy(moved),
+        ];
+        let told = |index: usize| open_paths(&routes, &routes[index]).join(" ");
+        assert!(told(0).contains("through b.test: "), "{}", told(0));
+        let all = "through a.test, b.test, b.test/api, c.test: ";
+        assert!(told(1).contains(all), "{}", told(1));
+        assert_eq!(told(2), "");
+    }
 }

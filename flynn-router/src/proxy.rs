@@ -135,8 +135,8 @@ impl Proxy {
 /// Where an HTTP route leads.
 #[derive(Debug)]
 pub(crate) struct HttpTarget {
-    /// Has the route a password, or is it in maintenance?
-    pub(crate) is_closed: bool,
+    /// Has the route a password, a rate limit or a body limit, or is it in maintenance?
+    pub(crate) is_guarded: bool,
     pub(crate) own: RouteService,
     /// The `parent_ref` of the route, for the access log.
     pub(crate) parent: String,

@@ -205,7 +205,7 @@ impl Exchange {
         self.trace.push_str(trace.unwrap_or_default());
         let path = self.head.path(self.down.bytes());
         let challenge = self.proxy.challenges.by_http(path);
-        let (target, may_reach_closed_route) = self.look_up(path);
+        let (target, may_reach_guarded_route) = self.look_up(path);
         let mut counts = target.as_ref().map(|target| &*target.own.counts);
         let free = self.proxy.permits.available_permits();
         // Counted before the filters run, because they may delay the request.
@@ -215,7 +215,7 @@ impl Exchange {
         let routed = match (challenge, target.as_deref()) {
             (Some(proof), _) => Err(HttpAnswer::new(200, &*proof)),
             (None, None) => Err(self.no_route()),
-            (None, Some(_)) if may_reach_closed_route => {
+            (None, Some(_)) if may_reach_guarded_route => {
                 let why = "apps disagree on what this path is: write it without `..`, `\\`, `//` and needless escapes";
                 Err(HttpAnswer::new(400, why))
             }
@@ -246,14 +246,14 @@ impl Exchange {
         next
     }
 
-    /// The target for `path`, and whether an app could read `path` as one of another route, which is closed.
+    /// The target for `path`, and whether an app could read `path` as one of another route, which is guarded.
     fn look_up(&self, path: &str) -> (Option<Arc<HttpTarget>>, bool) {
         let table = self.proxy.table.load();
         let Some(chosen) = table.lookup(&self.host, path) else {
             return (None, false);
         };
         let mut others = table.in_doubt(&self.host, path).into_iter();
-        let is_doubtful = others.any(|it| it.is_closed && !Arc::ptr_eq(it, chosen));
+        let is_doubtful = others.any(|it| it.is_guarded && !Arc::ptr_eq(it, chosen));
         (Some(Arc::clone(chosen)), is_doubtful)
     }
 

@@ -180,7 +180,9 @@ impl Follower {
             sticky: rule.sticky,
             disable_keep_alives: rule.disable_keep_alives,
             hsts: rule.hsts,
-            is_closed: rule.policy.is_closed(),
+            is_guarded: rule.policy.is_closed()
+                || rule.policy.rate_limit.is_some()
+                || rule.policy.max_body_bytes.is_some(),
             filters: self.filters.get(&route.id).cloned(),
             shares: self.shares(route, rule, known),
             max_body: rule.policy.max_body_bytes.unwrap_or(u64::MAX),

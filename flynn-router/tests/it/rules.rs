@@ -220,6 +220,20 @@ async fn no_way_to_write_a_path_gets_past_its_password() {
 }
 
 #[tokio::test]
+async fn an_ambiguous_path_does_not_get_past_a_limit() {
+    let backend = Backend::named("hello").await;
+    for limit in [r#"{"rate_limit":"100/s"}"#, r#"{"max_body_bytes":10}"#] {
+        let login = http("test", "www").with_path(PathPrefix::parse("/login").unwrap());
+        let scene = Scene::new().instance("www", backend.addr).await;
+        let scene = scene.route(http("test", "www")).await;
+        let scene = scene.route(login.with_policy(policy(limit))).await;
+        let stage = scene.start().await;
+        assert_eq!(stage.get("test", "//x/login").await.0, 400, "{limit}");
+        assert_eq!(stage.get("test", "/x/login").await.0, 200, "{limit}");
+    }
+}
+
+#[tokio::test]
 async fn a_service_that_is_worked_on_is_excused() {
     let backend = Backend::named("hello").await;
     let route = http("test", "www");

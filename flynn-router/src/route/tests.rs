@@ -151,7 +151,10 @@ fn a_route_that_contradicts_itself_is_refused_with_the_reason() {
             .contains("leave out domain")
     );
     assert!(why(r#"{"type":"http","service":"S","domain":"d"}"#).contains("service name"));
-    assert!(why(r#"{"type":"http","service":"s","domain":"d","tls_cert":"x"}"#).contains("PEM"));
+    assert!(
+        why(r#"{"type":"http","service":"s","domain":"d","certificate":{"cert":"x"}}"#)
+            .contains("PEM")
+    );
     assert!(why(r#"{"type":"http","service":"s","domain":"d","id":"1"}"#).contains("route id"));
 }
 

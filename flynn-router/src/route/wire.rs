@@ -53,11 +53,6 @@ pub(super) struct Wire {
     certificate: Option<WireCertificate>,
     #[serde(flatten)]
     policy: Box<HttpPolicy>,
-    /// The old form of `certificate`; only read.
-    #[serde(default, skip_serializing)]
-    tls_cert: Option<String>,
-    #[serde(default, skip_serializing)]
-    tls_key: Option<String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -102,12 +97,7 @@ impl TryFrom<Wire> for Route {
             },
         };
         let given = |text: &Option<String>| text.as_deref().is_some_and(|t| !t.is_empty());
-        let certificate = wire.certificate.or_else(|| {
-            let (id, key) = (None, wire.tls_key);
-            let cert = wire.tls_cert?;
-            Some(WireCertificate { id, cert, key })
-        });
-        let certificate = match certificate {
+        let certificate = match wire.certificate {
             Some(certificate) => certificate.parse()?,
             None => None,
         };
@@ -232,8 +222,6 @@ impl From<Route> for Wire {
                 key: None,
             }),
             policy: http.map(|rule| rule.policy.clone()).unwrap_or_default(),
-            tls_cert: None,
-            tls_key: None,
         }
     }
 }

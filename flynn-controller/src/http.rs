@@ -25,3 +25,7 @@ pub const DASHBOARD_HEADER: http::HeaderName = http::HeaderName::from_static("fl
 
 /// The header in which the receiver names a pusher, whose rights it then has.
 const PUSHER_HEADER: http::HeaderName = http::HeaderName::from_static("flynn-pusher");
+
+/// The header in which the receiver tells which webhook a build began with. It is apart from [`PUSHER_HEADER`], so that an older
+/// controller ignores it.
+const WEBHOOK_HEADER: http::HeaderName = http::HeaderName::from_static("flynn-webhook");

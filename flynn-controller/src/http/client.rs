@@ -11,7 +11,9 @@ use http::Method;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
-use super::{ATTACH_PROTOCOL, EventQuery, LogQuery, PUSHER_HEADER, query::with_query};
+use super::{
+    ATTACH_PROTOCOL, EventQuery, LogQuery, PUSHER_HEADER, WEBHOOK_HEADER, query::with_query,
+};
 use crate::model::{
     App, AuditQuery, AuditRecord, Deployment, Event, ExpandedFormation, Formation, Issued, Job,
     Key, LogLine, Login, NewDeployment, NewExec, NewJob, NewRoute, Release, ScaleRequest, Volume,
@@ -55,16 +57,22 @@ impl Client {
         self.for_pusher(&format!("key:{}", segment(&key.id)))
     }
 
-    /// The receiver's client with the rights of an app's webhook: those of a developer of that app.
+    /// The receiver's client with the rights of an app's webhook: those of a developer of that app. It is refused once the webhook
+    /// that `app` has is removed or replaced.
     #[must_use]
     pub fn for_webhook(&self, app: &App) -> Self {
-        self.for_pusher(&format!("webhook:{}", segment(&app.id)))
+        let Self { http } = self.for_pusher(&format!("webhook:{}", segment(&app.id)));
+        Self {
+            http: http.with_header(WEBHOOK_HEADER, header_value(&app.webhook_stamp())),
+        }
     }
 
     fn for_pusher(&self, pusher: &str) -> Self {
-        let pusher = pusher.parse().expect("a segment may be in a header");
         Self {
-            http: self.http.clone().with_header(PUSHER_HEADER, pusher),
+            http: self
+                .http
+                .clone()
+                .with_header(PUSHER_HEADER, header_value(pusher)),
         }
     }
 
@@ -270,6 +278,10 @@ impl Client {
     pub async fn key(&self, id: &str) -> Answer<Option<Key>> {
         found(self.http.get(&format!("/keys/{}", segment(id))).await)
     }
+}
+
+fn header_value(encoded: &str) -> http::HeaderValue {
+    encoded.parse().expect("encoded text may be in a header")
 }
 
 /// The path of an operation, with these names in it.

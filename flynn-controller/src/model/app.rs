@@ -91,6 +91,13 @@ impl App {
         }
     }
 
+    /// Tells the app's webhook from earlier and later ones, by who set it and when; in hex. All that an API key set have the same.
+    pub(crate) fn webhook_stamp(&self) -> String {
+        let [owner, set_at] = [Self::WEBHOOK_OWNER, Self::WEBHOOK_SET_AT]
+            .map(|key| self.meta.get(key).map_or("", String::as_str));
+        hex::encode(format!("{owner} {set_at}"))
+    }
+
     /// The name that it was created with. Nothing that runs has to change when the app is renamed: its services, such as
     /// `<first name>-web`, its volumes and `FLYNN_APP_NAME` of its jobs go by this one.
     #[must_use]

@@ -81,9 +81,18 @@ impl Platform {
     }
 
     /// The caller on whose behalf the receiver asks: `key:<id>` is the owner of an SSH key, `webhook:<app's id>` an app's webhook.
-    pub(crate) async fn pusher(&self, named: &str) -> Result<Option<Caller>> {
+    ///
+    /// `stamp` is the [stamp](App::webhook_stamp) of the webhook that the build began with. Older receivers send none.
+    pub(crate) async fn pusher(&self, named: &str, stamp: Option<&str>) -> Result<Option<Caller>> {
         if let Some(app) = named.strip_prefix("webhook:") {
-            let meta = self.store.app(app).await?.unwrap_or_default().meta;
+            let stored = self.store.app(app).await?.unwrap_or_default();
+            let meta = &stored.meta;
+            let is_replaced = stamp.is_some_and(|it| it != stored.webhook_stamp());
+            if is_replaced || !meta.contains_key(App::WEBHOOK) {
+                return Err(Error::Forbidden {
+                    why: "the webhook was removed or changed during this build: build the present one with `flynn webhook deploy`".to_owned(),
+                });
+            }
             let Some(owner) = meta.get(App::WEBHOOK_OWNER) else {
                 return Ok(Some(Caller::webhook(app, None)));
             };

@@ -435,7 +435,8 @@ async fn a_webhook_and_ssh_keys_end_with_their_owner() {
     heir.set_meta("crimson-shop", &meta).await.unwrap();
     assert!(webhook.rights().await.is_err());
     meta.insert(App::WEBHOOK.to_owned(), "another".to_owned());
-    heir.set_meta("crimson-shop", &meta).await.unwrap();
+    let app = heir.set_meta("crimson-shop", &meta).await.unwrap();
+    let webhook = scene.client(RECEIVER_KEY).for_webhook(&app);
     assert_eq!(webhook.rights().await.unwrap().name, "the-developer");
 }
 

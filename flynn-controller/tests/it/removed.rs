@@ -1,6 +1,6 @@
 //! What was removed gives no access any more.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use flynn_controller::{
     auth::BackendKeys,
@@ -13,7 +13,7 @@ use tokio::{io::AsyncReadExt as _, time::timeout};
 use crate::{
     rights::{People, Scene, person},
     streams::FakeStreams,
-    world::{DEADLINE, KEY, World},
+    world::{DEADLINE, KEY, RECEIVER_KEY, World},
 };
 
 #[tokio::test]
@@ -86,4 +86,30 @@ async fn a_new_team_does_not_read_the_past_of_a_deleted_team_of_its_name() {
     let query = EventQuery::default().only(&[EventKind::App]).with_past();
     let mut events = ann.events(&query, None).await.unwrap();
     assert_eq!(events.next().await.unwrap().unwrap().app, new.id);
+}
+
+#[tokio::test]
+async fn a_build_gets_no_rights_from_the_removal_or_replacement_of_its_webhook() {
+    let mut world = World::with_hosts(0).await;
+    let url = world.serve(world.platform.clone()).await;
+    let client = |key: &str| Client::new(vec![url.clone()], Secret::new(key)).unwrap();
+    let (admin, receiver) = (client(KEY), client(RECEIVER_KEY));
+    admin.create_app(&App::named("blog")).await.unwrap();
+    let bob = client(&person(&admin, "bob", Role::Developer, Place::app("blog")).await);
+    let meta = |text: &str| BTreeMap::from([(App::WEBHOOK.to_owned(), text.to_owned())]);
+    let app = bob.set_meta("blog", &meta("his")).await.unwrap();
+    let of_bob = receiver.for_webhook(&app);
+    of_bob.rights().await.unwrap();
+    admin.delete_account("bob").await.unwrap();
+
+    let app = admin.set_meta("blog", &meta("new")).await.unwrap();
+    let of_admin = receiver.for_webhook(&app);
+    of_admin.rights().await.unwrap();
+    let why = of_bob.rights().await.unwrap_err().to_string();
+    assert!(why.contains("removed or changed"), "{why}");
+
+    admin.set_meta("blog", &BTreeMap::new()).await.unwrap();
+    for build in [of_bob, of_admin] {
+        build.rights().await.unwrap_err();
+    }
 }

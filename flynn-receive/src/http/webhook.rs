@@ -315,12 +315,11 @@ async fn build(api: &Api, app: &App) -> Result<()> {
     };
     let asker = api.waiting.lock().remove(&app.id).flatten();
     let Some(mut turn) = turn else { return Ok(()) };
-    turn.pusher = asker.unwrap_or(pusher);
     let path = api.pushes.repositories.log_of(&app.id);
     let mut log = fs::File::create(&path).await.map_err(failed())?;
     let (console, mut written) = Console::new();
     let working = async {
-        if let Err(error) = deploy_branch(api, &mut turn, &console).await {
+        if let Err(error) = deploy_branch(api, &mut turn, asker.as_ref(), &console).await {
             console.line(format!(" !     {}", one_line(&error))).await;
         }
         drop(console);
@@ -345,7 +344,12 @@ async fn build(api: &Api, app: &App) -> Result<()> {
 }
 
 /// Fetches the branch and deploys it. Begins anew if another commit was deployed meanwhile, because that one may be newer.
-async fn deploy_branch(api: &Api, turn: &mut Turn, console: &Console) -> Result<()> {
+async fn deploy_branch(
+    api: &Api,
+    turn: &mut Turn,
+    asker: Option<&Pusher>,
+    console: &Console,
+) -> Result<()> {
     let pipeline = &api.pushes.pipeline;
     for _ in 0..MAX_OVERTAKEN {
         // The webhook may have been changed or removed while this build waited.
@@ -356,6 +360,13 @@ async fn deploy_branch(api: &Api, turn: &mut Turn, console: &Console) -> Result<
         else {
             return Ok(());
         };
+        // The code of a repository must not get the rights of another webhook's owner.
+        turn.pusher = match asker {
+            Some(asker) => asker.clone(),
+            None => pipeline.webhook_of(&turn.app),
+        };
+        let role = turn.pusher.ask(&turn.app.id, None).await;
+        role.map_err(|error| turn.pusher.refusal(&turn.app.name, error))?;
         turn.replaces = Some(pipeline.deployed(&turn.app).await?.unwrap_or_default());
         console
             .line(format!("-----> {}: fetching {branch}...", Time::now()))

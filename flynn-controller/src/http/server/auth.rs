@@ -24,7 +24,7 @@ use super::{For, Object, Server};
 use crate::{
     Result,
     auth::{Authenticator, Caller},
-    http::{DASHBOARD_HEADER, PUSHER_HEADER, Secret, open_requests::too_many},
+    http::{DASHBOARD_HEADER, PUSHER_HEADER, Secret, WEBHOOK_HEADER, open_requests::too_many},
     model::Login,
 };
 
@@ -195,7 +195,9 @@ async fn caller(
     match (caller, headers.get(PUSHER_HEADER).map(|it| it.to_str())) {
         (caller, None) => Ok(caller),
         (Some(caller), Some(Ok(pusher))) if caller.is_receiver() => {
-            server.platform.pusher(pusher).await
+            let stamp = headers.get(WEBHOOK_HEADER);
+            let stamp = stamp.map(|it| it.to_str().unwrap_or_default());
+            server.platform.pusher(pusher, stamp).await
         }
         _ => Ok(None),
     }

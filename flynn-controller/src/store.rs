@@ -124,6 +124,8 @@ pub struct Store {
     readers: Arc<turns::Readers>,
     /// Whom events name.
     caller: Arc<str>,
+    /// The caller whose token must still exist when a change is made: see [`Self::while_logged_in`].
+    logged_in: Option<Arc<Caller>>,
     /// The request that changes are recorded for in the audit log.
     request: Option<Arc<parking_lot::Mutex<audit::Request>>>,
 }
@@ -142,6 +144,7 @@ impl Store {
             turns: Arc::new(tokio::sync::Semaphore::new(turns::MAX_TURNS)),
             readers: Arc::default(),
             caller: "platform".into(),
+            logged_in: None,
             request: None,
         }
     }

@@ -119,7 +119,8 @@ impl Platform {
             invitation,
             ..AccountRecord::default()
         };
-        self.store.create_account(&record).await?;
+        let store = self.store.while_logged_in(&self.caller);
+        store.create_account(&record).await?;
         Ok(Issued {
             account: new.name,
             ..issued
@@ -152,7 +153,8 @@ impl Platform {
             record.invitation = Some(invitation.clone());
             Ok(())
         };
-        self.store.change_account(name, &reset).await?;
+        let store = self.store.while_logged_in(&self.caller);
+        store.change_account(name, &reset).await?;
         for key in self.store.keys().await? {
             if key.account == name {
                 self.store.delete_key(&key.id).await?;

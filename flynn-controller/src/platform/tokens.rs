@@ -289,7 +289,8 @@ impl Platform {
             record.tokens.push(token.clone());
             Ok(())
         };
-        self.store.change_account(account, &change).await?;
+        let store = self.store.while_logged_in(&self.caller);
+        store.change_account(account, &change).await?;
         Ok(issued)
     }
 
@@ -390,7 +391,8 @@ impl Platform {
             );
             return Err(Error::Conflict { why });
         }
-        self.store.add_key(key).await
+        let store = self.store.while_logged_in(&self.caller);
+        store.add_key(key).await
     }
 }
 

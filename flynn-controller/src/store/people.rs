@@ -1,7 +1,7 @@
 //! Accounts and teams. An account is one record with all its secrets' digests: one read lets somebody in, and one deletion ends
 //! all their tokens.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, sync::Arc};
 
 use flynn_discovery::backend::Key;
 use serde::{Deserialize, Serialize};
@@ -16,6 +16,7 @@ use super::{
 };
 use crate::{
     Error, Result,
+    auth::Caller,
     model::{self, Account, EventKind, Team, Token},
 };
 
@@ -130,6 +131,31 @@ impl Store {
             Ok((txn, ()))
         })
         .await
+    }
+
+    /// The same store, for making a credential: its changes are refused once the caller's token is gone. Otherwise a request that
+    /// is under way during a reset of the account would leave a way in.
+    pub(crate) fn while_logged_in(&self, caller: &Caller) -> Self {
+        Self {
+            logged_in: Some(Arc::new(caller.clone())),
+            ..self.clone()
+        }
+    }
+
+    /// Makes `txn` depend on the token of [`Self::while_logged_in`], if there is one.
+    pub(super) async fn expect_login(&self, txn: &mut Txn) -> Result<()> {
+        let Some((name, token)) = self.logged_in.as_deref().and_then(Caller::token) else {
+            return Ok(());
+        };
+        let stored = self.read::<AccountRecord>(&account_key(name)?).await?;
+        let is_shown = |it: &TokenRecord| it.token.id == token.id;
+        let Some(stored) = stored.filter(|it| it.value.tokens.iter().any(is_shown)) else {
+            return Err(Error::Forbidden {
+                why: "your login or token has just ended: log in with `flynn login`".to_owned(),
+            });
+        };
+        txn.unchanged(&stored);
+        Ok(())
     }
 
     /// Makes `txn` and the removal of an account exclude each other.

@@ -174,7 +174,8 @@ impl Store {
         F: Future<Output = Result<(Txn, T)>>,
     {
         for attempt in 0..Self::MAX_ATTEMPTS {
-            let (txn, done) = plan().await?;
+            let (mut txn, done) = plan().await?;
+            self.expect_login(&mut txn).await?;
             if txn.is_empty() || matches!(self.commit(&txn).await?, Outcome::Done(_)) {
                 return Ok(done);
             }

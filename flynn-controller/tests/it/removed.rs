@@ -3,15 +3,16 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use flynn_controller::{
+    Error,
     auth::BackendKeys,
     http::{Client, EventQuery, Secret, Server},
-    model::{App, AuditQuery, EventKind, NewExec, Place, Role, Team},
+    model::{App, AuditQuery, EventKind, Grant, NewAccount, NewExec, Place, Role, Team, Token},
 };
 use futures::StreamExt as _;
 use tokio::{io::AsyncReadExt as _, time::timeout};
 
 use crate::{
-    rights::{People, Scene, person},
+    rights::{People, SSH_KEY, Scene, person},
     streams::FakeStreams,
     world::{DEADLINE, KEY, RECEIVER_KEY, World},
 };
@@ -111,5 +112,39 @@ async fn a_build_gets_no_rights_from_the_removal_or_replacement_of_its_webhook()
     admin.set_meta("blog", &BTreeMap::new()).await.unwrap();
     for build in [of_bob, of_admin] {
         build.rights().await.unwrap_err();
+    }
+}
+
+#[tokio::test]
+async fn a_request_that_is_under_way_during_a_reset_makes_no_credential() {
+    let mut world = World::with_hosts(0).await;
+    let admin = world.client().await;
+    let login = person(&admin, "ann", Role::Admin, Place::CLUSTER).await;
+    let caller = world.platform.caller_with(&login).await.unwrap().unwrap();
+    let ann = world.platform.for_caller(caller);
+    let account = |name: &str, is_service: bool| NewAccount {
+        name: name.to_owned(),
+        is_service,
+        grant: Grant {
+            role: Role::Admin,
+            place: Place::CLUSTER,
+        },
+    };
+    let token = || Token {
+        name: "script".to_owned(),
+        ..Token::default()
+    };
+    ann.create_account(account("build", true)).await.unwrap();
+    ann.create_token("ann", token()).await.unwrap();
+
+    admin.reset_account("ann").await.unwrap();
+    for error in [
+        ann.create_token("ann", token()).await.err(),
+        ann.create_token("build", token()).await.err(),
+        ann.add_key(SSH_KEY).await.err(),
+        ann.create_account(account("eve", false)).await.err(),
+        ann.reset_account("ann").await.err(),
+    ] {
+        assert!(matches!(error, Some(Error::Forbidden { .. })), "{error:?}");
     }
 }

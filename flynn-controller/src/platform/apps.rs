@@ -164,8 +164,13 @@ impl Platform {
             }
             self.restore_login(&before.id, meta).await?;
         }
+        // An operator may have changed a limit since `before` was read.
+        let check = |stored: &App| match &update.meta {
+            Some(meta) => self.check_limits_kept(&stored.meta, meta),
+            None => Ok(()),
+        };
         let Some(name) = &update.name else {
-            let changed = self.store.update_app(&before.id, update, None);
+            let changed = self.store.update_app_if(&before.id, &update, None, &check);
             return Ok(self.hide_login(changed.await?));
         };
         check_name(name)?;
@@ -185,7 +190,9 @@ impl Platform {
             let routes: Vec<_> = routes.filter(|it| app_of(it) == before.id).collect();
             route = self.route_of_new_name(&before, &renamed, &routes).await;
         }
-        let changed = self.store.update_app(&before.id, update, route.as_ref());
+        let changed = self
+            .store
+            .update_app_if(&before.id, &update, route.as_ref(), &check);
         Ok(self.hide_login(changed.await?))
     }
 

@@ -95,7 +95,19 @@ impl Store {
         update: AppUpdate,
         route: Option<&Route>,
     ) -> Result<App> {
+        self.update_app_if(app, &update, route, &|_| Ok(())).await
+    }
+
+    /// The same, unless `check` refuses the app as it is stored at the moment of the change.
+    pub(crate) async fn update_app_if(
+        &self,
+        app: &str,
+        update: &AppUpdate,
+        route: Option<&Route>,
+        check: &(dyn Fn(&App) -> Result<()> + Send + Sync),
+    ) -> Result<App> {
         let change = |app: &mut App| {
+            check(app)?;
             if let Some(name) = &update.name {
                 app.rename(name);
             }

@@ -1,20 +1,24 @@
 //! What was removed gives no access any more.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use flynn_controller::{
     Error,
     auth::BackendKeys,
     http::{Client, EventQuery, Secret, Server},
-    model::{App, AuditQuery, EventKind, Grant, NewAccount, NewExec, Place, Role, Team, Token},
+    model::{
+        App, AppUpdate, AuditQuery, EventKind, Grant, NewAccount, NewExec, Place, Role, Team, Token,
+    },
 };
+use flynn_discovery::Backend;
 use futures::StreamExt as _;
 use tokio::{io::AsyncReadExt as _, time::timeout};
 
 use crate::{
+    faulty::{Fault, Faulty},
     rights::{People, SSH_KEY, Scene, person},
     streams::FakeStreams,
-    world::{DEADLINE, KEY, RECEIVER_KEY, World},
+    world::{DEADLINE, KEY, RECEIVER_KEY, World, platform},
 };
 
 #[tokio::test]
@@ -147,4 +151,30 @@ async fn a_request_that_is_under_way_during_a_reset_makes_no_credential() {
     ] {
         assert!(matches!(error, Some(Error::Forbidden { .. })), "{error:?}");
     }
+}
+
+#[tokio::test]
+async fn a_developers_late_change_does_not_bring_back_a_share_that_was_taken_away() {
+    let mut world = World::with_hosts(0).await;
+    let admin = world.client().await;
+    admin.create_app(&App::named("blog")).await.unwrap();
+    let share = |percent: &str| AppUpdate {
+        meta: Some([(App::SHARE.to_owned(), percent.to_owned())].into()),
+        ..AppUpdate::default()
+    };
+    admin.update_app("blog", &share("90")).await.unwrap();
+    let login = person(&admin, "bob", Role::Developer, Place::app("blog")).await;
+    let caller = world.platform.caller_with(&login).await.unwrap().unwrap();
+    let mut slow = Faulty::over(Arc::clone(&world.backend));
+    slow.planned = Some((0, Fault::Late(Duration::from_secs(1))));
+    let slow: Arc<dyn Backend> = Arc::new(slow);
+    let bob = platform(&slow, Arc::clone(&world.cluster)).for_caller(caller);
+
+    tokio::time::pause();
+    let late = tokio::spawn(async move { bob.update_app("blog", share("90")).await });
+    tokio::time::sleep(Duration::from_millis(10)).await;
+    let lowered = world.platform.update_app("blog", share("10")).await;
+    lowered.unwrap();
+    let late = late.await.unwrap();
+    assert!(matches!(late, Err(Error::Forbidden { .. })), "{late:?}");
 }

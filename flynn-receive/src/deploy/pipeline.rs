@@ -563,7 +563,7 @@ impl Pipeline {
             )));
         }
         let made = slug.config_vars.iter_mut();
-        for (_, value) in made.filter(|(name, _)| name.contains("SECRET") && !app.is_system()) {
+        for (_, value) in made.filter(|(name, _)| name.contains("SECRET")) {
             let clear = SecretValue {
                 value: std::mem::take(value),
             };

@@ -10,10 +10,14 @@ async fn a_front_end_is_built_with_the_apps_variables_and_served_as_a_site() {
     let mut workshop = Workshop::new();
     let build = r#"node -e 'const fs = require(\"fs\"); fs.mkdirSync(\"dist\"); fs.writeFileSync(\"dist/index.html\", process.env.SETTING)'"#;
     let package = format!(r#"{{"scripts": {{"dev": "vite", "build": "{build}"}}}}"#);
-    workshop.file("package.json", &package);
+    // The static buildpack must not serve the source instead.
+    workshop
+        .file("package.json", &package)
+        .file("index.html", "source")
+        .file(".buildpacks", "node\nstatic\n");
     let built = workshop.build().await.unwrap();
     assert_eq!(built.processes["web"], ".flynn/static-server");
-    let said = "web: .flynn/static-server, which serves what the build script left in dist\n";
+    let said = "web: .flynn/static-server, which serves dist\n";
     assert!(workshop.output.contains(said), "{}", workshop.output);
     let slug = workshop.unpack();
     let page = fs::read_to_string(slug.path().join("dist/index.html"));

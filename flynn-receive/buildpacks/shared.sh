@@ -112,6 +112,10 @@ serve_files() {
     if grep -Eqs '"basic_auth"[[:space:]]*:[[:space:]]*true' static.json "$1/static.json"; then
         fail "static.json asks for a password, and the file server checks none: type \`flynn route update DOMAIN --basic-auth USER\` for each route, then remove \`basic_auth\` from the file"
     fi
+    guard=$(grep -rliEs --include=.htaccess '^[[:space:]]*Require[[:space:]]+([a-z]+-)?(user|group)' -- .htaccess "$1" | head -n 1)
+    if [ -f Staticfile.auth ] || [ -f "$1/Staticfile.auth" ]; then guard=Staticfile.auth; fi
+    [ -z "$guard" ] ||
+        fail "${guard#.flynn/site/} asks for a password, and the file server checks none: type \`flynn route update DOMAIN --basic-auth USER\` for each route, then remove the file"
     mkdir -p .flynn
     echo "$1" >.flynn/static-root
     cat >.flynn/static-server <<STARTER

@@ -353,13 +353,15 @@ async fn a_site_outside_the_app_is_refused() {
 
 #[tokio::test]
 async fn a_site_that_wants_a_password_is_refused() {
-    let mut workshop = Workshop::new();
-    workshop
-        .file("index.html", "hello")
-        .file("Staticfile.auth", "bob:secret");
-    workshop.refusal().await;
-    let said = " !     Staticfile.auth asks for a password";
-    assert!(workshop.output.contains(said), "{}", workshop.output);
+    for guard in ["Staticfile.auth", ".htaccess", "private/.htaccess"] {
+        let mut workshop = Workshop::new();
+        workshop
+            .file("index.html", "hello")
+            .file(guard, "Require valid-user\n");
+        workshop.refusal().await;
+        let said = format!(" !     {guard} asks for a password");
+        assert!(workshop.output.contains(&said), "{}", workshop.output);
+    }
 }
 
 #[tokio::test]

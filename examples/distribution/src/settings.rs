@@ -17,7 +17,10 @@ use flynn_discovery::{
     backend::StoreUrl,
     credentials::{Authority, Certificate, KeyPair},
 };
-use flynn_host::{network::AddressRange, runtime::Oci};
+use flynn_host::{
+    network::AddressRange,
+    runtime::{Oci, process::ProcessRuntime},
+};
 use flynn_sched::HostId;
 use serde::{Deserialize, Serialize};
 
@@ -183,7 +186,7 @@ impl Settings {
     ///
     /// # Errors
     ///
-    /// When the directory holds another host already, or cannot be written.
+    /// When the directory holds another host already, would be open to jobs, or cannot be written.
     pub fn create(
         &self,
         data_dir: &Path,
@@ -194,6 +197,7 @@ impl Settings {
         self.check()?;
         make(data_dir)?;
         ensure_free(data_dir)?;
+        self.ensure_private(data_dir)?;
         let operator =
             authority.map(|authority| authority.issue(&operator(certificate.identity())));
         let operator = operator.transpose()?;
@@ -216,6 +220,16 @@ impl Settings {
         }
         // The last file: without it, the directory belongs to nobody yet.
         replace(data_dir, SETTINGS, toml::to_string(self)?.as_bytes(), 0o644)
+    }
+
+    /// Fails if jobs could read the keys in `data_dir`.
+    pub(crate) fn ensure_private(&self, data_dir: &Path) -> Result<()> {
+        ensure!(
+            !(matches!(self.runtime, Runtime::Process) && ProcessRuntime::exposes(data_dir)),
+            "without root and containers, all jobs can read the keys in {}: use a data directory outside of /etc, /opt and /usr, such as /var/lib/flynn",
+            data_dir.display()
+        );
+        Ok(())
     }
 
     /// The URLs of discovery APIs: this host's, then the other voters'.

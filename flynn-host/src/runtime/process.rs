@@ -103,6 +103,12 @@ impl ProcessRuntime {
         self
     }
 
+    /// Can all jobs without containers read the private files in `dir`? They can without root, below `/etc`, `/opt` or `/usr`.
+    #[must_use]
+    pub fn exposes(dir: &Path) -> bool {
+        !rustix::process::geteuid().is_root() && confine::is_system(dir)
+    }
+
     /// Runs new jobs in containers. Running jobs stay as they are.
     #[must_use]
     pub fn in_containers(mut self, oci: Oci) -> Self {

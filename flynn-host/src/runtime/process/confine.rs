@@ -79,6 +79,14 @@ fn listen_only_on(ports: &[u16]) -> Result<(), RulesetError> {
     rules.restrict_self().map(drop)
 }
 
+/// Is `dir` among the system's files, which all jobs may read if the modes allow it?
+pub(super) fn is_system(dir: &Path) -> bool {
+    // Landlock follows links.
+    let real = |path: &Path| fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    let dir = real(dir);
+    SYSTEM.iter().any(|it| dir.starts_with(real(Path::new(it))))
+}
+
 /// Gives a job its files and, as root, a user of its own.
 ///
 /// # Errors
@@ -275,3 +283,19 @@ const TERMINALS: [&str; 2] = ["/dev/ptmx", "/dev/pts"];
 const MEMORY_DEVICES: u32 = 1;
 /// The flag of `clone` that asks for a new user namespace, in which a job would have capabilities.
 const NEW_USER: u64 = 0x1000_0000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_of_the_system_is_known_also_behind_a_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let link = dir.path().join("link");
+        std::os::unix::fs::symlink("/etc", &link).unwrap();
+        assert!(is_system(&link) && is_system(Path::new("/usr/bin")));
+        for other in ["/var/lib/flynn", "/tmp/flynn", "/optional"] {
+            assert!(!is_system(Path::new(other)), "{other}");
+        }
+    }
+}

@@ -31,7 +31,7 @@ use rustix::{
         set_thread_res_uid,
     },
 };
-use seccompiler::BpfProgram;
+use seccompiler::{BpfProgram, sock_filter};
 use serde_json::{Value, json};
 
 use crate::{
@@ -238,18 +238,41 @@ fn is(index: u8, op: Value, value: u64) -> Value {
     json!({"index": index, "type": "qword", "op": op, "val": value})
 }
 
-fn refuse(errno: i32, calls: Vec<Value>) -> io::Result<BpfProgram> {
+fn refuse(errno: u32, calls: Vec<Value>) -> io::Result<BpfProgram> {
     let filter = json!({"it": {"mismatch_action": "allow", "match_action": {"errno": errno}, "filter": calls}});
     let arch = env::consts::ARCH.try_into().map_err(io::Error::other)?;
     let compiled = seccompiler::compile_from_json(filter.to_string().as_bytes(), arch);
     let mut compiled = compiled.map_err(io::Error::other)?.into_values();
-    compiled
-        .next()
-        .ok_or_else(|| io::ErrorKind::InvalidData.into())
+    let program = compiled.next().ok_or(io::ErrorKind::InvalidData)?;
+    Ok([refuse_x32(), program].concat())
 }
 
-const NOT_PERMITTED: i32 = 1;
-const UNKNOWN: i32 = 38;
+/// The start of each filter. The x32 ABI has the same calls under other numbers, and passes the check of the architecture.
+fn refuse_x32() -> BpfProgram {
+    if env::consts::ARCH != "x86_64" {
+        return Vec::new();
+    }
+    let step = |code, k, jt, jf| sock_filter { code, jt, jf, k };
+    vec![
+        // The number of the call.
+        step(LOAD, 0, 0, 0),
+        // A tracer skips a call by setting its number to -1, and chooses the result itself.
+        step(JUMP_IF_EQUAL, u32::MAX, 2, 0),
+        step(JUMP_IF_AT_LEAST, FIRST_X32_CALL, 0, 1),
+        step(RETURN, FAIL | UNKNOWN, 0, 0),
+    ]
+}
+
+const NOT_PERMITTED: u32 = 1;
+const UNKNOWN: u32 = 38;
+// Instructions of BPF.
+const LOAD: u16 = 0x20;
+const JUMP_IF_EQUAL: u16 = 0x15;
+const JUMP_IF_AT_LEAST: u16 = 0x35;
+const RETURN: u16 = 0x06;
+/// `SECCOMP_RET_ERRNO`.
+const FAIL: u32 = 0x0005_0000;
+const FIRST_X32_CALL: u32 = 0x4000_0000;
 /// The newest version of Landlock that this was tested with.
 const TESTED: ABI = ABI::V7;
 /// The paths that jobs may read and run. All of `/etc` is included: its modes protect its secrets, and many programs tolerate a missing
@@ -297,5 +320,38 @@ mod tests {
         for other in ["/var/lib/flynn", "/tmp/flynn", "/optional"] {
             assert!(!is_system(Path::new(other)), "{other}");
         }
+    }
+
+    /// Interprets the filter, because a kernel without x32 answers `ENOSYS` by itself.
+    #[cfg(target_arch = "x86_64")]
+    #[test]
+    fn a_refused_call_is_refused_through_x32_too() {
+        const JUMP: u16 = 0x05;
+        const ALLOW: u32 = 0x7fff_0000;
+        const X86_64: u32 = 0xc000_003e;
+        const GETPID: u32 = 39;
+        const MOUNT: u32 = 165;
+        let program = refuse(NOT_PERMITTED, vec![json!({"syscall": "mount"})]).unwrap();
+        let verdict = |call: u32| {
+            let (mut at, mut value) = (0, 0);
+            loop {
+                let step: &sock_filter = &program[at];
+                let jump = |holds: bool| usize::from(if holds { step.jt } else { step.jf });
+                match step.code {
+                    LOAD => value = if step.k == 0 { call } else { X86_64 },
+                    JUMP => at += usize::try_from(step.k).unwrap(),
+                    JUMP_IF_EQUAL => at += jump(value == step.k),
+                    JUMP_IF_AT_LEAST => at += jump(value >= step.k),
+                    RETURN => return step.k,
+                    code => panic!("unknown instruction {code}"),
+                }
+                at += 1;
+            }
+        };
+        assert_eq!(verdict(MOUNT), FAIL | NOT_PERMITTED);
+        assert_eq!(verdict(FIRST_X32_CALL | MOUNT), FAIL | UNKNOWN);
+        assert_eq!(verdict(FIRST_X32_CALL), FAIL | UNKNOWN);
+        assert_eq!(verdict(GETPID), ALLOW);
+        assert_eq!(verdict(u32::MAX), ALLOW);
     }
 }

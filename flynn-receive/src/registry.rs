@@ -19,7 +19,7 @@ mod uploads;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
 };
 
@@ -135,6 +135,18 @@ impl Registry {
     pub(crate) async fn image(&self, app: &App, reference: &str, name: &str) -> Result<Image> {
         let digest = self.find(app, reference).await?;
         image(&*self.blobs, &app.id, digest, name).await
+    }
+
+    /// The image that `skopeo` or `buildah` has pushed, by its `--digestfile`. Errors as [`image`](Self::image).
+    pub(crate) async fn pushed_image(
+        &self,
+        app: &App,
+        digest_file: &Path,
+        name: &str,
+    ) -> Result<Image> {
+        let digest = tokio::fs::read_to_string(digest_file).await;
+        let digest = digest.map_err(Error::storage("read the image's digest"))?;
+        self.image(app, digest.trim(), name).await
     }
 
     /// The digest of the app's manifest with this tag or digest.
@@ -360,5 +372,7 @@ pub(crate) const IMAGES: &str = "images";
 /// The directory of tags, by the ids of apps.
 pub(crate) const TAGS: &str = "tags";
 pub(crate) const SHA256: &str = "sha256:";
+/// The tag of the last built or copied image. Never deploy by it: another receiver may have replaced it.
+pub(crate) const DEPLOYED: &str = "deployed";
 /// The default tag. Unless it was pushed, it names the app's current release.
 const LATEST: &str = "latest";

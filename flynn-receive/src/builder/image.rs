@@ -26,7 +26,7 @@ use crate::{
     blob::{BlobStore, Digest},
     process::Launcher,
     procfile::{ProcessTypes, parse_procfile},
-    registry::{Apps, Registry, is_local},
+    registry::{Apps, DEPLOYED, Registry, is_local},
     submodules,
 };
 
@@ -99,7 +99,7 @@ impl ImageBuild<'_> {
         fs::write(self.scratch.join(REGISTRIES), registries).map_err(failed())?;
 
         let repository = format!("{}/{}", own.addr, app.name);
-        let image = format!("{repository}:{BUILT}");
+        let image = format!("{repository}:{DEPLOYED}");
         let buildah = async |verb: &str, args: &[&str]| {
             let mut command = Command::new("buildah");
             command
@@ -164,9 +164,12 @@ impl ImageBuild<'_> {
         let args: Vec<&str> = args.iter().map(String::as_str).chain(["."]).collect();
         buildah("build", &args).await?;
         self.launcher.console.line("-----> Storing the image").await;
-        buildah("push", &["--quiet", &image]).await?;
+        let digest_file = self.scratch.join("digest");
+        let write_digest = format!("--digestfile={}", digest_file.display());
+        buildah("push", &["--quiet", &write_digest, &image]).await?;
+        let pushed = registry.pushed_image(&app, &digest_file, &app.name).await?;
         Ok(BuiltImage {
-            digest: registry.image(&app, BUILT, &app.name).await?.digest,
+            digest: pushed.digest,
             processes: processes.unwrap_or_default(),
         })
     }
@@ -277,8 +280,6 @@ fn words_after<'a>(
     })
 }
 
-/// The tag of the last built image.
-const BUILT: &str = "deployed";
 const POLICY: &str = "policy.json";
 const REGISTRIES: &str = "registries.conf";
 

@@ -12,7 +12,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Image, Registry,
+    DEPLOYED, Image, Registry, image,
     loopback::{is_local, login_as},
     tag,
 };
@@ -65,9 +65,9 @@ impl Registry {
         let digest = cancel.run_until_cancelled(download).await;
         let digest = digest.ok_or(Error::Stopped { what: "the copy" })?;
         let digest = digest.map_err(|_| Error::refused("the image was not copied in time"))??;
-        let tag = tag(app, PULLED)?;
+        let tag = tag(app, DEPLOYED)?;
         self.put(&tag, digest.to_string().into()).await?;
-        self.image(app, PULLED, wanted.name()).await
+        image(&*self.blobs, &app.id, digest, wanted.name()).await
     }
 
     /// Copies an image here from any address, with `skopeo`.
@@ -93,6 +93,7 @@ impl Registry {
         let own = of_app
             .serve_on_loopback(scratch.path(), login.into_iter().collect())
             .await?;
+        let digest_file = scratch.path().join("digest");
         let mut command = Command::new("skopeo");
         command
             .env_clear()
@@ -102,10 +103,12 @@ impl Registry {
             .args(["copy", "--dest-compress-format=gzip"])
             .args(["--dest-tls-verify=false", "--authfile"])
             .arg(&own.logins)
+            .arg("--digestfile")
+            .arg(&digest_file)
             // A registry of this machine's own needs no certificate.
             .arg(format!("--src-tls-verify={}", !is_local(registry)))
             .arg(format!("docker://{name}"))
-            .arg(format!("docker://{}/{}:{PULLED}", own.addr, app.name));
+            .arg(format!("docker://{}/{}:{DEPLOYED}", own.addr, app.name));
         let launcher = Launcher {
             group: ProcessGroup::Own,
             console,
@@ -114,7 +117,7 @@ impl Registry {
         };
         let what = format!("copying {name}");
         match launcher.run(&what, command).await {
-            Ok(status) if status.success() => self.image(app, PULLED, name).await,
+            Ok(status) if status.success() => self.pushed_image(app, &digest_file, name).await,
             Ok(_) => Err(Error::refused(format!(
                 "{name} could not be copied: its last lines above say why"
             ))),
@@ -143,6 +146,3 @@ pub(super) fn registry_of(name: &str) -> &str {
         false => DOCKER_HUB,
     }
 }
-
-/// The tag of the last copied image.
-const PULLED: &str = "deployed";

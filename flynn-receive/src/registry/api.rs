@@ -30,10 +30,13 @@ use crate::{
 impl Registry {
     /// Its API for [`Pusher`]s. An image is an app's code, so pulling needs a developer, too.
     pub(crate) fn guarded_router(self) -> Router {
-        self.router().route_layer(middleware::from_fn(check_role))
+        let original: Router = tarreceive::router().with_state(self.clone());
+        self.router()
+            .merge(original)
+            .route_layer(middleware::from_fn(check_role))
     }
 
-    /// Its API.
+    /// Its API, without the routes for the original's client: those reach the layers of all apps.
     pub(crate) fn router(self) -> Router {
         Router::new()
             .route("/v2/", get(version))
@@ -45,7 +48,6 @@ impl Registry {
                 get(manifest).put(put_manifest).delete(untag),
             )
             .route("/v2/{app}/tags/list", get(list_tags))
-            .merge(tarreceive::router())
             .with_state(self)
     }
 

@@ -86,7 +86,37 @@ pub(crate) fn is_local(registry: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::TcpStream,
+    };
+
     use super::*;
+    use crate::{blob::FsBlobStore, registry::Apps};
+
+    #[tokio::test]
+    async fn the_routes_that_reach_the_layers_of_all_apps_are_not_served() {
+        let dir = tempfile::tempdir().unwrap();
+        let blobs = Arc::new(FsBlobStore::open(dir.path().join("blobs")).await.unwrap());
+        let (apps, uploads) = (Apps::One(Box::default()), dir.path().join("uploads"));
+        let registry = Registry::new(blobs, apps, uploads, BTreeMap::new());
+        let own = registry
+            .serve_on_loopback(dir.path(), BTreeMap::new())
+            .await
+            .unwrap();
+        let logins: Value = serde_json::from_slice(&std::fs::read(&own.logins).unwrap()).unwrap();
+        let login = logins["auths"][own.addr.as_str()]["auth"].as_str().unwrap();
+        let request =
+            format!("GET /artifact HTTP/1.1\r\nHost: own\r\nAuthorization: Basic {login}\r\n\r\n");
+        let mut stream = TcpStream::connect(&own.addr).await.unwrap();
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut status = [0_u8; 12];
+        stream.read_exact(&mut status).await.unwrap();
+        // The route would answer 405.
+        assert_eq!(String::from_utf8_lossy(&status), "HTTP/1.1 404");
+    }
 
     #[test]
     fn only_loopback_registries_are_trusted_without_a_certificate() {

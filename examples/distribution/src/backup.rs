@@ -6,7 +6,7 @@
 //! | `store.json` | the transactions that make the store's keys, as `keys` chooses them |
 //! | `services.json` | the services that `flynn-host run` keeps up |
 //! | `images/<sha256>` | the images of these services, as `docker save` writes them |
-//! | `blobs/<name>` | all blobs but those in `LEFT_OUT`, then the newest backups of apps' databases |
+//! | `blobs/<name>` | all blobs but build caches and those in `LEFT_OUT`, then the newest backups of apps' databases |
 //! | `volumes/<owner>/<name>.tar` | what the volumes hold |
 //! | `broken/volumes/…` | nothing: it follows a volume that could not be read to its end |
 //! | `problems.json` | only in an incomplete backup: what it lacks, as sentences |
@@ -45,6 +45,7 @@ use flynn_host::{
     image::skopeo,
     operator::{Operator, run::OWNER},
 };
+use flynn_receive::garbage::is_build_cache;
 use flynn_sched::{Bytes, ClusterState, Group, GroupKind, HostId, placement::HostState};
 use futures::{StreamExt as _, TryStreamExt as _};
 use serde::{Serialize, de::DeserializeOwned};
@@ -572,7 +573,7 @@ fn part(digest: impl fmt::Display) -> Option<BlobName> {
 
 fn is_left_out(name: &BlobName) -> bool {
     let kind = name.as_str().split_inclusive('/').next();
-    kind.is_some_and(|kind| LEFT_OUT.contains(&kind))
+    is_build_cache(name) || kind.is_some_and(|kind| LEFT_OUT.contains(&kind))
 }
 
 /// The services of `flynn-host run`. The groups of apps are left out: the controller makes them from formations.
@@ -645,5 +646,19 @@ const BLOBS: &str = "blobs/";
 const IMAGE_PARTS: &str = "images/";
 const BROKEN: &str = "broken/";
 const PROBLEMS: &str = "problems.json";
-/// The blobs that are not copied: the caches and sources of builds, and a bucket's mark. Of databases, `databases` chooses the newest.
-const LEFT_OUT: [&str; 4] = ["caches/", "sources/", blobs::MARK, Archive::DIR];
+/// The blobs that are not copied, besides build caches: the sources of builds, and a bucket's mark. Of databases, `databases` chooses the newest.
+const LEFT_OUT: [&str; 3] = ["sources/", blobs::MARK, Archive::DIR];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn build_caches_are_left_out_and_tags_are_not() {
+        let is_copied = |name: &str| !is_left_out(&BlobName::parse(name).unwrap());
+        let step = blob::Digest::of(b"step");
+        assert!(!is_copied(&format!("tags/app/{step}")));
+        assert!(!is_copied("caches/app.tgz"));
+        assert!(is_copied("tags/app/latest"));
+    }
+}

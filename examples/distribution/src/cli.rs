@@ -149,7 +149,7 @@ struct HostOptions {
     /// left out, `init` takes `host`, and `join` does as the host that it joins.
     #[arg(long, value_name = "host|own|RANGE")]
     network: Option<Network>,
-    /// Do not answer DNS on port 53 of the address. Jobs then do not find each other by names such as web.shop.discoverd.
+    /// Do not answer DNS on port 53 of the address. Jobs then do not find each other or their databases by names such as web.shop.discoverd.
     #[arg(long)]
     no_dns: bool,
 }

@@ -39,7 +39,7 @@ impl NameServer {
         let addr = SocketAddr::new(addr, DNS_PORT);
         let listening = dns::listen(addr).await;
         let explain = |error: &std::io::Error| {
-            tracing::warn!(%addr, %error, "this host does not answer DNS, so its jobs do not find each other by name: run it as root, and stop what listens there");
+            tracing::warn!(%addr, %error, "this host does not answer DNS, so its jobs do not find each other or their databases by name: run it as root, and stop what listens there");
         };
         let mut sockets = listening.inspect_err(explain).ok()?;
         let (registry, known) = watch::channel(None);

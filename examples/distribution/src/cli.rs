@@ -171,14 +171,19 @@ impl HostOptions {
         })
     }
 
-    fn settings(self, id: HostId, addr: IpAddr, cell: Cell) -> Settings {
-        let runtime = self.runtime.unwrap_or_else(|| {
+    /// The runtime that was named, or else is detected once.
+    fn runtime(&mut self) -> Runtime {
+        *self.runtime.get_or_insert_with(|| {
             let (runtime, obstacle) = Runtime::detect();
             if let Some(obstacle) = obstacle {
                 note(&format!("Jobs will run without containers: {obstacle}"));
             }
             runtime
-        });
+        })
+    }
+
+    fn settings(mut self, id: HostId, addr: IpAddr, cell: Cell) -> Settings {
+        let runtime = self.runtime();
         let inherited = match cell.keeps_apps_apart {
             true => Network::Own(None),
             false => Network::Host,
@@ -372,7 +377,7 @@ async fn join(
     data_dir: &Path,
     via: IpAddr,
     token: &str,
-    host: HostOptions,
+    mut host: HostOptions,
     addr: Option<IpAddr>,
 ) -> Result<()> {
     let id = host.id()?;
@@ -399,6 +404,7 @@ async fn join(
     }
     // Before the token is used.
     settings::ensure_free(data_dir)?;
+    settings::ensure_private(host.runtime(), data_dir)?;
     let addr = addr.map_or_else(|| own_addr(via), Ok)?;
     check_is_own(addr)?;
     let joined = identity::ask(via, &id, token, addr, data_dir).await;

@@ -134,7 +134,7 @@ impl Home {
         let certificate = settings::read_certificate(data_dir)?;
         let data_dir = std::fs::canonicalize(data_dir)?;
         // Only a warning, so that an upgrade stops no host.
-        if let Err(why) = settings.ensure_private(&data_dir) {
+        if let Err(why) = settings::ensure_private(settings.runtime, &data_dir) {
             tracing::warn!("{why}");
         }
         let file = File::open(settings::settings_path(&data_dir))?;

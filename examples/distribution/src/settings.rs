@@ -197,7 +197,7 @@ impl Settings {
         self.check()?;
         make(data_dir)?;
         ensure_free(data_dir)?;
-        self.ensure_private(data_dir)?;
+        ensure_private(self.runtime, data_dir)?;
         let operator =
             authority.map(|authority| authority.issue(&operator(certificate.identity())));
         let operator = operator.transpose()?;
@@ -220,16 +220,6 @@ impl Settings {
         }
         // The last file: without it, the directory belongs to nobody yet.
         replace(data_dir, SETTINGS, toml::to_string(self)?.as_bytes(), 0o644)
-    }
-
-    /// Fails if jobs could read the keys in `data_dir`.
-    pub(crate) fn ensure_private(&self, data_dir: &Path) -> Result<()> {
-        ensure!(
-            !(matches!(self.runtime, Runtime::Process) && ProcessRuntime::exposes(data_dir)),
-            "without root and containers, all jobs can read the keys in {}: use a data directory outside of /etc, /opt and /usr, such as /var/lib/flynn",
-            data_dir.display()
-        );
-        Ok(())
     }
 
     /// The URLs of discovery APIs: this host's, then the other voters'.
@@ -287,6 +277,16 @@ fn make(data_dir: &Path) -> Result<()> {
     let mut private = fs::DirBuilder::new();
     let made = private.recursive(true).mode(0o700).create(data_dir);
     made.with_context(|| format!("{} cannot be made", data_dir.display()))
+}
+
+/// Fails if jobs could read the keys in `data_dir`.
+pub(crate) fn ensure_private(runtime: Runtime, data_dir: &Path) -> Result<()> {
+    ensure!(
+        !(matches!(runtime, Runtime::Process) && ProcessRuntime::exposes(data_dir)),
+        "without root and containers, all jobs can read the keys in {}: use a data directory outside of /etc, /opt and /usr, such as /var/lib/flynn",
+        data_dir.display()
+    );
+    Ok(())
 }
 
 /// Does the directory belong to no host yet?

@@ -36,16 +36,15 @@ pub(crate) struct Routers {
 }
 
 impl Routers {
-    /// The hosts whose routers answer; all of them if none does, since it may be this host that is cut off.
+    /// The hosts whose routers answer; all of them if fewer than half do, since it may be this host that is cut off.
     pub(super) fn living(&self) -> Vec<IpAddr> {
-        let hosts = |answers: bool| {
-            let hosts = self.hosts.iter().filter(move |(_, it)| **it == answers);
-            hosts.map(|(addr, _)| *addr).collect::<Vec<_>>()
-        };
-        match hosts(true) {
-            living if living.is_empty() => hosts(false),
-            living => living,
-        }
+        let answering = self.hosts.values().filter(|answers| **answers).count();
+        let is_cut_off = 2 * answering < self.hosts.len();
+        let hosts = self
+            .hosts
+            .iter()
+            .filter(|(_, answers)| **answers || is_cut_off);
+        hosts.map(|(addr, _)| *addr).collect()
     }
 }
 
@@ -167,6 +166,18 @@ mod tests {
     use flynn_sched::{GroupId, Host, HostId, JobId, JobSpec, Resources};
 
     use super::*;
+
+    #[test]
+    fn a_host_that_reaches_only_its_own_router_names_all() {
+        for (answering, named) in [(0, 3), (1, 3), (2, 2), (3, 3)] {
+            let hosts = (1..=3).map(|n| (IpAddr::from([10, 0, 0, n]), n <= answering));
+            let routers = Routers {
+                hosts: hosts.collect(),
+                ..Routers::default()
+            };
+            assert_eq!(routers.living().len(), named, "{answering}");
+        }
+    }
 
     #[test]
     fn a_worker_keeps_its_address_and_cannot_claim_the_floating_one() {

@@ -429,9 +429,9 @@ impl Etcd {
             async move { client.txn(txn).await }.boxed()
         });
         match asked.await {
-            Ok(_) => Ok(many),
-            // A user that is limited to its own prefix may not read the probe's key.
-            Err(Fault::Invalid(_) | Fault::Denied(_)) => Ok(Limits::LEAST.ops),
+            // A user that is limited to its own prefix may not read the probe's key, but etcd checks the size before the rights.
+            Ok(_) | Err(Fault::Denied(_)) => Ok(many),
+            Err(Fault::Invalid(_)) => Ok(Limits::LEAST.ops),
             Err(fault) => Err(fault.certain()),
         }
     }

@@ -194,7 +194,8 @@ async fn a_client_with_a_jwt_goes_on_after_a_user_is_added() {
         "--auth-token=jwt,sign-method=HS256,ttl=8h,priv-key={}/key",
         dir.display()
     );
-    let _server = start_with_root(&host, &dir, &[jwt]).await;
+    let more = [jwt, "--max-txn-ops=4096".to_owned()];
+    let _server = start_with_root(&host, &dir, &more).await;
     let addrs = [format!("{host}:2379")];
     let backend = connect(&addrs, as_root()).await;
     let key = Key::parse("key").unwrap();
@@ -210,6 +211,11 @@ async fn a_client_with_a_jwt_goes_on_after_a_user_is_added() {
     watch.next().await.unwrap().unwrap();
     backend.delete(&key, Condition::Any).await.unwrap();
     watch.next().await.unwrap().unwrap();
+
+    // The new user may read no key, and still learns the server's limit.
+    let mut another = StoreOptions::default();
+    another.user = Some(("another".to_owned(), Secret::new("password")));
+    assert_eq!(connect(&addrs, another).await.limits().ops, 4096);
 }
 
 #[tokio::test]

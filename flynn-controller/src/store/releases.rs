@@ -75,8 +75,18 @@ impl Store {
     /// # Errors
     ///
     /// [`Error::NotFound`] names the app or artifact that is missing,
-    /// [`Error::Invalid`] a service that belongs to another app or to the platform.
+    /// [`Error::Invalid`] a service that belongs to another app or to the platform, or says that the release is too large.
     pub async fn create_release(&self, release: Release) -> Result<Release> {
+        // The last step of a deployment writes two releases and its events in one commit.
+        let most = self.backend.limits().commit_bytes / 3;
+        let bytes = serde_json::to_vec(&release).unwrap_or_default().len();
+        if bytes > most {
+            return Err(Error::refused(format!(
+                "the release takes {} KiB with its variables, and this cluster's store allows {} KiB: move large values into files",
+                bytes.div_ceil(1024),
+                most / 1024
+            )));
+        }
         let index = index_key(&release.id)?;
         self.change(&release.app_id, || async {
             let mut release = release.clone();

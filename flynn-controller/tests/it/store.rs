@@ -15,8 +15,13 @@ use flynn_controller::{
     },
     store::{MAX_EVENTS, NewEvent},
 };
-use flynn_discovery::{Backend, backend::MemoryBackend};
+use flynn_discovery::{
+    Backend,
+    backend::{Limits, MemoryBackend},
+};
 use futures::StreamExt as _;
+
+use crate::faulty::Faulty;
 
 fn store() -> Store {
     Store::new(Arc::new(MemoryBackend::new()))
@@ -141,4 +146,25 @@ async fn an_app_with_large_releases_and_jobs_is_recorded_and_deleted() {
     store.begin_deletion(&app.id).await.unwrap();
     store.finish_deletion(&app.id).await.unwrap();
     assert_eq!(store.apps().await.unwrap(), []);
+}
+
+/// The last step of a deployment writes the old and the new release in one commit.
+#[tokio::test]
+async fn a_release_too_large_to_be_deployed_is_refused() {
+    let mut small = Faulty::over(Arc::new(MemoryBackend::new()));
+    small.limits = Limits::LEAST;
+    let store = Store::new(Arc::new(small));
+    let app = an_app(&store, "blog").await;
+    let padded = |kib: usize| {
+        let mut release = Release {
+            id: new_id(),
+            app_id: app.id.clone(),
+            ..Release::default()
+        };
+        release.env.insert("LONG".to_owned(), "x".repeat(kib << 10));
+        release
+    };
+    store.create_release(padded(299)).await.unwrap();
+    let refused = store.create_release(padded(300)).await.unwrap_err();
+    assert!(refused.to_string().contains("allows 300 KiB"), "{refused}");
 }

@@ -239,8 +239,10 @@ pub(super) fn behind_routers(
 ) -> Result<Http, ClientError> {
     let url = |addr: &str| format!("{}://{addr}", cluster.scheme());
     let http = match cluster.addresses.as_slice() {
-        [] => Http::new(vec![url(host)])?,
-        addresses => Http::new(addresses.iter().map(|addr| url(addr)).collect())?.with_host(host),
+        [] => Http::from_afar(vec![url(host)])?,
+        addresses => {
+            Http::from_afar(addresses.iter().map(|addr| url(addr)).collect())?.with_host(host)
+        }
     };
     let http = http
         .with_key(Secret::new(cluster.key.clone()))

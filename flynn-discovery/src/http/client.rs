@@ -39,6 +39,9 @@ pub struct Client {
     headers: HeaderMap,
     noun: Arc<str>,
     timeout: Duration,
+    /// Kept for the methods that replace the pool.
+    #[cfg(feature = "tls")]
+    connect_timeout: Duration,
 }
 
 /// A stream of a server; it ends after its first error.
@@ -56,13 +59,31 @@ impl Client {
     ///
     /// [`ClientError::Invalid`] when one is not a URL, or there is none.
     pub fn new(endpoints: Vec<String>) -> Result<Self, ClientError> {
+        Self::connecting_within(endpoints, connector::CONNECT_TIMEOUT)
+    }
+
+    /// As [`new`](Self::new), for a service that may be on another continent: connecting to an endpoint may take 4 s, not 1 s.
+    ///
+    /// # Errors
+    ///
+    /// As [`new`](Self::new).
+    pub fn from_afar(endpoints: Vec<String>) -> Result<Self, ClientError> {
+        Self::connecting_within(endpoints, connector::CONNECT_TIMEOUT_FROM_AFAR)
+    }
+
+    fn connecting_within(
+        endpoints: Vec<String>,
+        connect_timeout: Duration,
+    ) -> Result<Self, ClientError> {
         Ok(Self {
-            pool: connector::pool(connector::plain()),
+            pool: connector::pool(connector::plain(connect_timeout)),
             endpoints: Endpoints::parse(&endpoints)?,
             authorization: None,
             headers: HeaderMap::new(),
             noun: Arc::from("server"),
             timeout: REQUEST_TIMEOUT,
+            #[cfg(feature = "tls")]
+            connect_timeout,
         })
     }
 
@@ -112,7 +133,7 @@ impl Client {
                 Credentials::Fingerprint(cell) => cell.client(host),
             };
             Self {
-                pool: connector::pool(connector::encrypted(tls, role)),
+                pool: connector::pool(connector::encrypted(tls, role, self.connect_timeout)),
                 ..self
             }
         }
@@ -131,7 +152,7 @@ impl Client {
             what: format!("server name {name:?}"),
             why: "it is neither a DNS name nor an IP address".to_owned(),
         })?;
-        self.pool = connector::pool(connector::public(server));
+        self.pool = connector::pool(connector::public(server, self.connect_timeout));
         Ok(self)
     }
 
@@ -416,3 +437,32 @@ fn accept(kind: &'static str) -> HeaderMap {
 }
 
 const APPLICATION_JSON: HeaderValue = HeaderValue::from_static("application/json");
+
+#[cfg(test)]
+#[cfg(all(feature = "tls", target_os = "linux"))]
+mod tests {
+    use tokio::{net::TcpSocket, time::Instant};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_from_afar_waits_longer_for_a_connection() {
+        // Linux does not answer while a listener's backlog is full.
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let listener = socket.listen(0).unwrap();
+        let addr = listener.local_addr().unwrap();
+        let _waiting = std::net::TcpStream::connect(addr).unwrap();
+        let at = |scheme: &str| vec![format!("{scheme}://{addr}")];
+        let encrypted = Client::from_afar(at("https")).unwrap();
+        for (client, seconds) in [
+            (Client::new(at("http")), 1),
+            (Client::from_afar(at("http")), 4),
+            (encrypted.with_https("example.com"), 4),
+        ] {
+            let start = Instant::now();
+            let error = client.unwrap().get::<()>("/").await.unwrap_err();
+            assert_eq!(start.elapsed().as_secs(), seconds, "{error}");
+        }
+    }
+}

@@ -24,29 +24,34 @@ pub(super) type Connector = HttpConnector;
 pub(super) type Connector = hyper_rustls::HttpsConnector<HttpConnector>;
 
 #[cfg(not(feature = "tls"))]
-pub(super) fn plain() -> Connector {
-    tcp()
+pub(super) fn plain(connect_timeout: Duration) -> Connector {
+    tcp(connect_timeout)
 }
 
 #[cfg(feature = "tls")]
-pub(super) fn plain() -> Connector {
+pub(super) fn plain(connect_timeout: Duration) -> Connector {
     let tls = crate::credentials::trusting(rustls::RootCertStore::empty());
-    hyper_rustls::HttpsConnector::from((tcp(), tls))
+    hyper_rustls::HttpsConnector::from((tcp(connect_timeout), tls))
 }
 
 /// For a server that shows a certificate for `name` from an authority that this machine trusts.
 #[cfg(feature = "tls")]
-pub(super) fn public(name: ServerName<'static>) -> Connector {
+pub(super) fn public(name: ServerName<'static>, connect_timeout: Duration) -> Connector {
     let mut authorities = rustls::RootCertStore::empty();
     authorities.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    https_only(tcp(), crate::credentials::trusting(authorities), name)
+    let tls = crate::credentials::trusting(authorities);
+    https_only(tcp(connect_timeout), tls, name)
 }
 
 /// For a server that has `role` in the cell.
 #[cfg(feature = "tls")]
-pub(super) fn encrypted(tls: rustls::ClientConfig, role: &'static str) -> Connector {
+pub(super) fn encrypted(
+    tls: rustls::ClientConfig,
+    role: &'static str,
+    connect_timeout: Duration,
+) -> Connector {
     let role = ServerName::try_from(role).expect("a role is a name");
-    let mut tcp = tcp();
+    let mut tcp = tcp(connect_timeout);
     tcp.set_keepalive(Some(PROBE_IN_CELL));
     tcp.set_keepalive_interval(Some(PROBE_IN_CELL));
     tcp.set_keepalive_retries(Some(PROBES_IN_CELL));
@@ -68,18 +73,21 @@ fn https_only(
         .wrap_connector(tcp)
 }
 
-fn tcp() -> HttpConnector {
+fn tcp(connect_timeout: Duration) -> HttpConnector {
     let mut connector = HttpConnector::new();
     connector.set_nodelay(true);
-    connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
+    connector.set_connect_timeout(Some(connect_timeout));
     connector.set_keepalive(Some(PROBE_AFTER));
     connector.set_keepalive_interval(Some(PROBE_EVERY));
     connector.set_keepalive_retries(Some(PROBES));
     connector
 }
 
-/// How long connecting may take.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long connecting may take. The addresses of a name are tried in turn, and each gets an equal part of this time.
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The same across the internet. It is enough for a name with ten addresses that are 350 ms away.
+pub(super) const CONNECT_TIMEOUT_FROM_AFAR: Duration = Duration::from_secs(4);
 
 /// How long an idle connection is kept; servers keep theirs longer.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);

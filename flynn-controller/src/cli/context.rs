@@ -331,11 +331,20 @@ pub(super) fn git_remotes() -> Vec<(String, String)> {
 
 /// The output of git, if it succeeded.
 pub(super) fn git(args: &[&str]) -> Option<String> {
-    let output = Command::new("git").args(args).output().ok()?;
+    let output = git_command().args(args).output().ok()?;
     output
         .status
         .success()
         .then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
+
+/// Git, guarded against a cloned directory that looks like a bare repository: a stranger's `config` there could name programs to run.
+pub(super) fn git_command() -> Command {
+    let mut git = Command::new("git");
+    git.args(["-c", "safe.bareRepository=explicit"]);
+    // Git before 2.38 ignores the setting above.
+    git.args(["-c", "core.fsmonitor=false"]);
+    git
 }
 
 fn app_of(cluster: &Cluster, url: &str) -> Option<String> {

@@ -22,7 +22,7 @@ use tokio_util::io::{ReaderStream, StreamReader};
 use super::{
     args::webhook::{DeployCommand, WebhookCommand},
     config::Cluster,
-    context::{Context, behind_routers, git, read_password},
+    context::{Context, behind_routers, git, git_command, read_password},
     output::{line, note},
 };
 use crate::{
@@ -192,7 +192,7 @@ async fn git_files(dir: &Path) -> Result<Vec<u8>> {
     let mut files = Vec::new();
     let mut repositories = vec![PathBuf::new()];
     while let Some(repository) = repositories.pop() {
-        let mut git = Command::new("git");
+        let mut git = Command::from(git_command());
         git.args([
             "ls-files",
             "-z",
@@ -277,5 +277,18 @@ mod tests {
         assert!(sh.status().await.unwrap().success());
         let files = String::from_utf8(git_files(dir.path()).await.unwrap()).unwrap();
         assert_eq!(files, "empty\0sub/.gitignore\0sub/nested/.gitignore\0");
+    }
+
+    #[tokio::test]
+    async fn a_directory_that_looks_like_a_bare_repository_runs_no_program() {
+        let dir = tempfile::tempdir().unwrap();
+        let script = "git init -q && touch file && git add file && git config core.worktree .
+            git config core.fsmonitor 'touch ran; false' && mv .git sub";
+        let mut sh = Command::new("sh");
+        sh.args(["-ec", script]).current_dir(dir.path());
+        assert!(sh.status().await.unwrap().success());
+        let sub = dir.path().join("sub");
+        let files = git_files(&sub).await;
+        assert!(!sub.join("ran").exists(), "{files:?}");
     }
 }

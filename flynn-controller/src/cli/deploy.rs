@@ -55,8 +55,7 @@ pub(super) async fn deploy(
     let (path, body) = match command {
         None => {
             // What is wrong is better known before all is sent.
-            let settings = fs::read(dir.join("flynn.toml"));
-            let settings = Body::from(settings.unwrap_or_default());
+            let settings = Body::from(settings_of(&dir).unwrap_or_default());
             let check = path("check");
             let checked = receiver.bytes(Method::POST, &check, HeaderMap::new(), settings);
             checked.await?;
@@ -181,6 +180,13 @@ fn receiver(cluster: &Cluster) -> Result<Http> {
     Ok(behind_routers(cluster, &host(cluster), "receiver")?)
 }
 
+/// The content of `flynn.toml`, if it is a regular file. A link could lead to any file of the user.
+fn settings_of(dir: &Path) -> Option<Vec<u8>> {
+    let path = dir.join("flynn.toml");
+    path.symlink_metadata().ok().filter(fs::Metadata::is_file)?;
+    fs::read(path).ok()
+}
+
 /// Where git keeps the repository that a directory is in. Worktrees share it, as they share the remotes.
 fn repository_of(dir: &Path) -> Option<PathBuf> {
     let found = git(&["-C", dir.to_str()?, "rev-parse", "--git-common-dir"])?;
@@ -290,5 +296,16 @@ mod tests {
         let sub = dir.path().join("sub");
         let files = git_files(&sub).await;
         assert!(!sub.join("ran").exists(), "{files:?}");
+    }
+
+    #[test]
+    fn settings_are_not_read_through_a_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, other) = (dir.path().join("flynn.toml"), dir.path().join("other"));
+        fs::write(&path, "text").unwrap();
+        assert_eq!(settings_of(dir.path()).unwrap(), b"text");
+        fs::rename(&path, &other).unwrap();
+        std::os::unix::fs::symlink(other, path).unwrap();
+        assert_eq!(settings_of(dir.path()), None);
     }
 }

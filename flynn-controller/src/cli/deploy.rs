@@ -163,9 +163,18 @@ pub(super) fn git_credentials(context: &Context, operation: &str) -> Result<()> 
     let is_it = |cluster: &Cluster| cluster.scheme() == protocol && host(cluster) == name;
     // About others, and about what git would have kept, nothing is said.
     if let Some(cluster) = context.find_cluster(is_it).filter(|_| operation == "get") {
-        line(&format!("username=flynn\npassword={}", cluster.key));
+        line(&credentials(&cluster.name, &cluster.key)?);
     }
     Ok(())
+}
+
+/// The answer to git. A line break in the key would add fields to it.
+fn credentials(cluster: &str, key: &str) -> Result<String> {
+    ensure!(
+        !key.contains(char::is_control),
+        "the key of cluster {cluster} has a control character: correct FLYNN_TOKEN, or add the cluster again with `flynn cluster add --force`"
+    );
+    Ok(format!("username=flynn\npassword={key}"))
 }
 
 /// Where the routers lead to the receiver.
@@ -307,5 +316,14 @@ mod tests {
         fs::rename(&path, &other).unwrap();
         std::os::unix::fs::symlink(other, path).unwrap();
         assert_eq!(settings_of(dir.path()), None);
+    }
+
+    #[test]
+    fn a_key_with_a_control_character_is_not_given_to_git() {
+        let answer = credentials("eu", "key").unwrap();
+        assert_eq!(answer, "username=flynn\npassword=key");
+        for key in ["key\nhost=other", "key\r", "key\0"] {
+            assert!(credentials("eu", key).is_err(), "{key:?}");
+        }
     }
 }

@@ -218,9 +218,9 @@ async fn git_files(dir: &Path) -> Result<Vec<u8>> {
         git.current_dir(dir.join(&repository)).env("LC_ALL", "C");
         let Ok(output) = git.output().await else {
             ensure!(
-                repository.as_os_str().is_empty(),
-                "git could not be run in {}",
-                repository.display()
+                !is_in_checkout(&dir.join(&repository))?,
+                "git could not be run in {}, so the files that it ignores are unknown: install git, or deploy a copy without `.git` and without secrets",
+                dir.join(&repository).display()
             );
             break;
         };
@@ -246,6 +246,12 @@ async fn git_files(dir: &Path) -> Result<Vec<u8>> {
         }
     }
     Ok(files)
+}
+
+/// Whether this directory, or one above it, has a `.git`.
+fn is_in_checkout(dir: &Path) -> io::Result<bool> {
+    let dir = dir.canonicalize()?;
+    Ok(dir.ancestors().any(|it| it.join(".git").exists()))
 }
 
 /// The files of a directory that belong to the app: what git would take, or else all.
@@ -325,5 +331,15 @@ mod tests {
         for key in ["key\nhost=other", "key\r", "key\0"] {
             assert!(credentials("eu", key).is_err(), "{key:?}");
         }
+    }
+
+    #[test]
+    fn a_checkout_is_recognised_without_git() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in [".git", "site"] {
+            fs::create_dir(dir.path().join(name)).unwrap();
+        }
+        assert!(is_in_checkout(dir.path()).unwrap());
+        assert!(is_in_checkout(&dir.path().join("site")).unwrap());
     }
 }

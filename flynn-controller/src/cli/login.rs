@@ -29,9 +29,9 @@ pub(super) async fn login(
         cluster.controller_url
     );
     let needs_new = change_password || invitation.is_some();
+    let prompt = format!("Password for {name} on cluster {}: ", cluster.name);
     let login = Login {
-        password: invitation
-            .map_or_else(|| read_password(&format!("Password for {name}: ")), Ok)?,
+        password: invitation.map_or_else(|| read_password(&prompt), Ok)?,
         new_password: needs_new.then(new_password).transpose()?,
         name,
     };

@@ -23,7 +23,7 @@ pub(super) async fn login(
     let cluster = context.cluster()?;
     // A login would overwrite the cluster's key, which cannot be shown again.
     ensure!(
-        cluster.key.is_empty() || cluster.key.starts_with("flynn_"),
+        !has_cluster_key(cluster),
         "a login would replace the key of cluster {0}: keep it, and add the cluster again under another name with `flynn cluster add NAME {1}`",
         cluster.name,
         cluster.controller_url
@@ -46,6 +46,11 @@ pub(super) async fn login(
     Ok(())
 }
 
+/// Whether the key is the cluster's own, and not the token of an account.
+fn has_cluster_key(cluster: &Cluster) -> bool {
+    !cluster.key.is_empty() && !cluster.key.starts_with("flynn_")
+}
+
 fn new_password() -> Result<String> {
     let new = read_password("New password, of at least 10 characters: ")?;
     if std::io::stdin().is_terminal() && read_password("The same again: ")? != new {
@@ -66,12 +71,19 @@ fn keep_key(cluster: &Cluster, key: String) -> Result<()> {
 }
 
 pub(super) async fn logout(context: &Context) -> Result<()> {
+    let cluster = context.cluster()?;
     match context.client()?.logout().await {
         // It has ended already.
         Ok(()) | Err(crate::http::ClientError::Denied { .. }) => {}
         Err(error) => return Err(error.into()),
     }
-    keep_key(context.cluster()?, String::new())?;
+    // The refusal may have come from another server, and the cluster's key cannot be shown again.
+    ensure!(
+        !has_cluster_key(cluster),
+        "the key of cluster {0} is not a login, so it is kept: `flynn cluster remove {0}` forgets it",
+        cluster.name
+    );
+    keep_key(cluster, String::new())?;
     note("You are logged out.");
     Ok(())
 }

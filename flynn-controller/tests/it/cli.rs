@@ -2,6 +2,7 @@
 
 mod clusters;
 mod health;
+mod logout;
 
 use std::{net::TcpListener, process::Output, sync::Arc};
 

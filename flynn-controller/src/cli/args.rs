@@ -145,7 +145,7 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: Option<WebhookCommand>,
     },
-    /// Tell git the key to a cluster: git config --global credential.helper '!flynn git-credentials'
+    /// Tell git the key to a cluster: git config --global credential.https://git.DOMAIN.helper '!flynn git-credentials'
     #[command(hide = true)]
     GitCredentials {
         /// What git wants: only `get` is answered.

@@ -130,7 +130,7 @@ document.addEventListener('submit', async (event) => {
     let answer = await fetch(url, { method: 'POST', body });
     if (answer.headers.has('flynn-question')) {
       if (!(await ask(await answer.text()))) return;
-      body.set('sure', 'true');
+      body.set('sure', answer.headers.get('flynn-question'));
       answer = await fetch(url, { method: 'POST', body });
     }
     if (answer.redirected && url === '/sign-out') signOuts.postMessage('');

@@ -116,9 +116,9 @@ struct Named {
     name: String,
 }
 
-/// Has the page ask a question. After a yes, it sends the form again with `sure=true`.
-fn ask(question: String) -> Response {
-    ([("flynn-question", "1")], question).into_response()
+/// Has the page ask a question. After a yes, it sends the form again with this value in the field `sure`.
+fn ask(question: String, sure: &str) -> Response {
+    ([("flynn-question", sure)], question).into_response()
 }
 
 /// A field that was left empty is absent.

@@ -1,7 +1,10 @@
 //! An app's repository and its build, the deployment under way, and the releases to go back to.
 
 use askama::Template;
-use axum::response::{IntoResponse as _, Response};
+use axum::{
+    http::StatusCode,
+    response::{IntoResponse as _, Response},
+};
 use flynn_controller::{
     deploy::STRATEGIES,
     http::{Client, EventQuery, Rollback},
@@ -15,7 +18,7 @@ use serde_json::json;
 use super::{Form, Page, ask, briefly, page};
 use crate::{
     person::{OnApp, Person},
-    problem::Answer,
+    problem::{Answer, Problem},
     words::{self, State},
 };
 
@@ -194,8 +197,14 @@ pub(super) async fn steer(
 #[derive(Deserialize)]
 pub(super) struct Back {
     name: String,
-    #[serde(default)]
-    sure: bool,
+    /// After a yes to the warnings: the id of the release that was current when they were written.
+    sure: Option<String>,
+}
+
+impl Back {
+    fn is_outdated(&self, current: &Release) -> bool {
+        self.sure.as_ref().is_some_and(|seen| *seen != current.id)
+    }
 }
 
 pub(super) async fn roll_back(OnApp(me, app): OnApp, Form(to): Form<Back>) -> Answer<Response> {
@@ -205,10 +214,16 @@ pub(super) async fn roll_back(OnApp(me, app): OnApp, Form(to): Form<Back>) -> An
         client.release_of(&app.id, &to.name),
         client.all_resources()
     )?;
-    let rollback = Rollback::new(&app, &current.unwrap_or_default(), &old, &databases);
+    let current = current.unwrap_or_default();
+    if to.is_outdated(&current) {
+        let why = "the app got another release while the question was open, so nothing was changed: roll back again to see the new warnings";
+        return Err(Problem::new(StatusCode::CONFLICT, why));
+    }
+    let rollback = Rollback::new(&app, &current, &old, &databases);
     let warnings = rollback.warnings().join(" ");
-    if !warnings.is_empty() && !to.sure {
-        return Ok(ask(format!("{warnings} Roll back all the same?")));
+    if !warnings.is_empty() && to.sure.is_none() {
+        let question = format!("{warnings} Roll back all the same?");
+        return Ok(ask(question, &current.id));
     }
     client.begin_rollback(&app, rollback).await?;
     Ok(format!("Rolling back to {}.", old.name()).into_response())
@@ -255,5 +270,21 @@ mod tests {
             ..Source::default()
         };
         assert_eq!(source.tail(), "a red word");
+    }
+
+    #[test]
+    fn a_yes_to_a_rollback_holds_only_for_the_release_that_it_was_about() {
+        let current = Release {
+            id: "new".to_owned(),
+            ..Release::default()
+        };
+        for (form, is_outdated) in [
+            ("name=v1", false),
+            ("name=v1&sure=new", false),
+            ("name=v1&sure=old", true),
+        ] {
+            let back: Back = serde_urlencoded::from_str(form).unwrap();
+            assert_eq!(back.is_outdated(&current), is_outdated, "{form}");
+        }
     }
 }

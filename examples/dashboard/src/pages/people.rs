@@ -100,9 +100,9 @@ pub(super) async fn grant(me: Person, Form(new): Form<NewRole>) -> Answer<Respon
     let is_lowered = |it: &Grant| it.place.is(&grant.place) && it.role > grant.role;
     if me.rights.name == new.name && me.rights.grants.iter().any(is_lowered) && !new.sure {
         let role = grant.role;
-        return Ok(ask(format!(
-            "You may not be able to undo this. Lower your own role there to {role}?"
-        )));
+        let question =
+            format!("You may not be able to undo this. Lower your own role there to {role}?");
+        return Ok(ask(question, "true"));
     }
     me.client.grant(&new.name, &grant).await?;
     Ok(format!("{} is {} there now.", new.name, new.role).into_response())

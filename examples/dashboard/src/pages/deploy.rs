@@ -145,7 +145,7 @@ async fn steps(
 pub(super) async fn build(OnApp(me, app): OnApp, Form(new): Form<Source>) -> Answer<String> {
     let known: Option<Source> = me.receiver.get(&webhook(&app)).await?;
     let known = known.unwrap_or_default();
-    let mut said = format!("Building {}.", new.branch);
+    let mut said = building(&new.branch, &known.branch);
     if (&new.repository, &new.branch) != (&known.repository, &known.branch) {
         let body = json!({ "repository": new.repository, "branch": new.branch });
         let stored: Source = me.receiver.put(&webhook(&app), &body).await?;
@@ -158,6 +158,16 @@ pub(super) async fn build(OnApp(me, app): OnApp, Form(new): Form<Source>) -> Ans
         .post(&format!("{}/deploy", webhook(&app)), &json!({}))
         .await?;
     Ok(said)
+}
+
+/// Says what is built, and whether the webhook follows another branch than `before`, which is empty if there was no webhook.
+fn building(branch: &str, before: &str) -> String {
+    if before.is_empty() || before == branch {
+        return format!("Building {branch}.");
+    }
+    format!(
+        "Building {branch}. From now on, pushes to {branch} are deployed, and pushes to {before} are not."
+    )
 }
 
 pub(super) async fn disconnect(OnApp(me, app): OnApp) -> Answer<&'static str> {
@@ -286,5 +296,12 @@ mod tests {
             let back: Back = serde_urlencoded::from_str(form).unwrap();
             assert_eq!(back.is_outdated(&current), is_outdated, "{form}");
         }
+    }
+
+    #[test]
+    fn a_change_of_the_branch_is_told() {
+        assert_eq!(building("main", ""), "Building main.");
+        assert_eq!(building("main", "main"), "Building main.");
+        assert!(building("try", "main").contains("pushes to try are deployed"));
     }
 }

@@ -166,7 +166,7 @@ pub(super) async fn restart(
         restart: vec![name.clone()],
         ..ScaleRequest::default()
     };
-    me.client.scale(&request).await?;
+    me.client.scale(&request.while_current()).await?;
     Ok(format!("The jobs of {name} are being replaced."))
 }
 

@@ -7,7 +7,7 @@
 //! | `namespaces/<namespace>/jobs/<address>` | nothing, leased | the host of that job |
 //! | `namespaces/<namespace>/links/<other>` | nothing | whoever links two namespaces, in both directions |
 //!
-//! A host follows the namespaces of its own jobs and those linked to them, and no others.
+//! A host follows all namespaces with one watch. Its rules name only its own jobs and those that may talk to them.
 
 use std::{collections::BTreeSet, net::Ipv4Addr};
 
@@ -37,10 +37,10 @@ impl NetworkKey {
         prefix("network/subnets/".to_owned())
     }
 
-    /// The jobs and links of a namespace.
+    /// The jobs and links of all namespaces.
     #[must_use]
-    pub fn namespace(namespace: &Namespace) -> Prefix {
-        prefix(format!("network/namespaces/{namespace}/"))
+    pub fn namespaces() -> Prefix {
+        prefix("network/namespaces/".to_owned())
     }
 
     /// The links of a namespace.

@@ -17,7 +17,6 @@ use tokio::{
     sync::watch,
     time::{Instant, MissedTickBehavior, interval_at, sleep, timeout},
 };
-use tokio_stream::StreamMap;
 
 use super::{
     Admitted, Plan, Slot,
@@ -127,12 +126,10 @@ pub(super) async fn enforce(
     let Ok(plan) = plans.wait_for(is_known).await.map(|plan| plan.clone()) else {
         return;
     };
-    let mut others = Others {
-        backend,
-        watches: StreamMap::new(),
-        known: BTreeMap::new(),
-    };
-    others.catch_up(&plan).await;
+    let mut others = Others::new(backend);
+    if present(&plan).next().is_some() {
+        others.take_event().await;
+    }
     let mut applied = String::new();
     let mut lost: Option<Vec<Ipv4Addr>> = None;
     let [mut checks, mut rewrites] = [RULES_CHECK, REWRITE].map(|period| {
@@ -142,7 +139,6 @@ pub(super) async fn enforce(
     });
     loop {
         let plan = plans.borrow_and_update().clone();
-        others.follow(&plan);
         let mut ports = plan.opened.clone();
         ports.tcp.extend(plan.fixed.values().flatten());
         ports.udp.extend(plan.fixed.values().flatten());
@@ -177,8 +173,8 @@ pub(super) async fn enforce(
         sleep(PAUSE).await;
         tokio::select! {
             changed = plans.changed() => if changed.is_err() { return },
-            Some((namespace, event)) = others.watches.next() => others.note(namespace, event),
-            // Some programs remove all rules when they start, and a watch may have ended.
+            () = others.take_event() => {}
+            // Some programs remove all rules when they start.
             _ = checks.tick() => {
                 let jobs = devices.without_route(present(&plan).map(|(addr, _)| addr));
                 lost = (!jobs.is_empty() || !devices.has_gateway()).then_some(jobs);
@@ -189,9 +185,7 @@ pub(super) async fn enforce(
             // The table may be there, but emptied or from a file.
             _ = rewrites.tick() => applied.clear(),
         }
-        while let Some(Some((namespace, event))) = others.watches.next().now_or_never() {
-            others.note(namespace, event);
-        }
+        while others.take_event().now_or_never().is_some() {}
     }
 }
 
@@ -274,14 +268,15 @@ fn note(peers: &mut BTreeMap<Ipv4Addr, Peer>, event: WatchEvent) {
     }
 }
 
-/// What the store says of the namespaces that concern this host.
+/// What the store says of all namespaces.
+///
+/// One watch follows them all. A watch for each would cost a worker a connection each, and nothing bounds an app's links.
 struct Others {
     backend: Arc<dyn Backend>,
-    watches: StreamMap<Namespace, Watch>,
+    watch: BoxStream<'static, flynn_discovery::Result<WatchEvent>>,
+    /// Only namespaces that have a job or a link.
     known: BTreeMap<Namespace, Known>,
 }
-
-type Watch = BoxStream<'static, flynn_discovery::Result<WatchEvent>>;
 
 /// A namespace's jobs and links.
 #[derive(Debug, Default)]
@@ -291,46 +286,50 @@ struct Known {
 }
 
 impl Others {
-    /// Follows the namespaces of this host's jobs and those that are linked to them.
-    fn follow(&mut self, plan: &Plan) {
-        let own: BTreeSet<&Namespace> = present(plan).map(|(_, slot)| &slot.namespace).collect();
-        let links = own.iter().filter_map(|of| self.known.get(*of));
-        let links = links.flat_map(|known| &known.links);
-        let wanted: BTreeSet<Namespace> = links.chain(own.iter().copied()).cloned().collect();
-        self.known.retain(|of, _| wanted.contains(of));
-        let ended: Vec<Namespace> = self
-            .watches
-            .keys()
-            .filter(|of| !wanted.contains(*of))
-            .cloned()
-            .collect();
-        for namespace in ended {
-            self.watches.remove(&namespace);
+    fn new(backend: Arc<dyn Backend>) -> Self {
+        Self {
+            watch: backend.watch(&NetworkKey::namespaces()),
+            backend,
+            known: BTreeMap::new(),
         }
-        for namespace in wanted {
-            if !self.watches.contains_key(&namespace) {
-                let watch = self.backend.watch(&NetworkKey::namespace(&namespace));
-                self.watches.insert(namespace, watch);
+    }
+
+    /// Waits for the watch's next event and applies it. The first event has all namespaces.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future loses nothing.
+    async fn take_event(&mut self) {
+        match self.watch.next().await {
+            Some(Ok(event)) => self.note(event),
+            Some(Err(error)) => {
+                tracing::warn!(%error, "lost sight of other hosts' jobs, looking again");
+            }
+            None => {
+                let watch = self.backend.watch(&NetworkKey::namespaces());
+                self.watch = sleep(FIRST_RETRY).map(|()| watch).flatten_stream().boxed();
             }
         }
     }
 
-    /// Waits for the first answer about each namespace that concerns this host.
-    async fn catch_up(&mut self, plan: &Plan) {
-        self.follow(plan);
-        while self.watches.keys().any(|of| !self.known.contains_key(of))
-            && let Some((namespace, event)) = self.watches.next().await
-        {
-            self.note(namespace, event);
-            self.follow(plan);
-        }
-    }
-
-    fn note(&mut self, namespace: Namespace, event: flynn_discovery::Result<WatchEvent>) {
-        let known = self.known.entry(namespace).or_default();
-        match event {
-            Ok(event) => known.note(event),
-            Err(error) => tracing::warn!(%error, "lost sight of other hosts' jobs, looking again"),
+    fn note(&mut self, event: WatchEvent) {
+        for change in changes(event, &mut self.known) {
+            let is_put = matches!(change, Change::Put(_));
+            let key = NetworkKey::parse(change.key());
+            let Some(NetworkKey::Job(of, _) | NetworkKey::Link(of, _)) = key.clone() else {
+                continue;
+            };
+            let mut known = self.known.remove(&of).unwrap_or_default();
+            match key {
+                Some(NetworkKey::Job(_, addr)) if is_put => known.jobs.insert(addr),
+                Some(NetworkKey::Job(_, addr)) => known.jobs.remove(&addr),
+                Some(NetworkKey::Link(_, other)) if is_put => known.links.insert(other),
+                Some(NetworkKey::Link(_, other)) => known.links.remove(&other),
+                _ => false,
+            };
+            if !known.jobs.is_empty() || !known.links.is_empty() {
+                self.known.insert(of, known);
+            }
         }
     }
 
@@ -360,21 +359,6 @@ impl Others {
     }
 }
 
-impl Known {
-    fn note(&mut self, event: WatchEvent) {
-        for change in changes(event, self) {
-            let is_put = matches!(change, Change::Put(_));
-            match NetworkKey::parse(change.key()) {
-                Some(NetworkKey::Job(_, addr)) if is_put => self.jobs.insert(addr),
-                Some(NetworkKey::Job(_, addr)) => self.jobs.remove(&addr),
-                Some(NetworkKey::Link(_, other)) if is_put => self.links.insert(other),
-                Some(NetworkKey::Link(_, other)) => self.links.remove(&other),
-                _ => continue,
-            };
-        }
-    }
-}
-
 const FIRST_RETRY: Duration = Duration::from_millis(200);
 const LAST_RETRY: Duration = Duration::from_secs(10);
 /// How long the store may take.
@@ -393,6 +377,39 @@ mod tests {
     use flynn_discovery::backend::{MemoryBackend, Op};
 
     use super::*;
+
+    #[tokio::test]
+    async fn only_own_and_linked_namespaces_change_the_groups() {
+        let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+        let mut others = Others::new(Arc::clone(&backend));
+        others.take_event().await;
+        let [shop, blog] = ["shop", "blog"].map(|name| Namespace::parse(name).unwrap());
+        let (own, far) = (Ipv4Addr::new(10, 213, 5, 2), Ipv4Addr::new(10, 213, 6, 2));
+        let slot = Slot {
+            namespace: shop.clone(),
+            is_released: false,
+            ..Slot::orphan()
+        };
+        let plan = Plan {
+            slots: BTreeMap::from([(own, slot)]),
+            ..Plan::default()
+        };
+        let job = NetworkKey::Job(blog.clone(), far).key();
+        let link = NetworkKey::Link(shop.clone(), blog).key();
+        for (op, allowed) in [
+            (Op::put(job.clone(), ""), vec![own]),
+            (Op::put(link.clone(), ""), vec![own, far]),
+            (Op::delete(link), vec![own]),
+            (Op::delete(job), vec![own]),
+        ] {
+            backend.commit(Vec::new(), vec![op]).await.unwrap();
+            others.take_event().await;
+            let groups = others.groups(&plan, range::host(own, 0));
+            assert_eq!(groups.len(), 1);
+            assert!(groups[&shop].allowed.iter().eq(&allowed), "{allowed:?}");
+        }
+        assert_eq!(others.known.len(), 0);
+    }
 
     #[tokio::test]
     async fn a_peer_stays_until_its_record_is_emptied_or_its_lease_ends() {

@@ -18,7 +18,7 @@ use flynn_discovery::{
     },
 };
 use flynn_host::network::{Endpoint, Network as _};
-use flynn_sched::{HostId, JobId, Namespace, Phase, remote::network::NetworkKey, spec::Partition};
+use flynn_sched::{HostId, JobId, Phase, remote::network::NetworkKey, spec::Partition};
 use futures::{FutureExt as _, StreamExt as _, stream::BoxStream};
 
 use super::{Machine, ip, network, of, on_a_machine, run, server, visitor};
@@ -160,7 +160,7 @@ fn a_job_of_a_lost_subnet_holds_no_port_of_the_host() {
     });
 }
 
-/// A store that loses the answer to the first commit, and whose watches of the app `shop` begin late.
+/// A store that loses the answer to the first commit, and whose watches of the namespaces begin late.
 #[derive(Debug)]
 struct Poor {
     inner: Arc<dyn Backend>,
@@ -214,7 +214,7 @@ impl Backend for Poor {
         prefix: &Prefix,
         after: Option<Revision>,
     ) -> BoxStream<'static, Result<WatchEvent, StoreError>> {
-        let is_late = *prefix == NetworkKey::namespace(&Namespace::parse("shop").unwrap());
+        let is_late = *prefix == NetworkKey::namespaces();
         let events = self.inner.watch_pages(prefix, after);
         let late = tokio::time::sleep(Duration::from_secs(is_late.into()));
         late.map(|()| events).flatten_stream().boxed()

@@ -407,7 +407,11 @@ async fn join(
     settings::ensure_private(host.runtime(), data_dir)?;
     let addr = addr.map_or_else(|| own_addr(via), Ok)?;
     check_is_own(addr)?;
-    let joined = identity::ask(via, &id, token, addr, data_dir).await;
+    if let Some(network) = host.network {
+        network.check_addr(addr)?;
+    }
+    let inherits_network = host.network.is_none();
+    let joined = identity::ask(via, &id, token, addr, inherits_network, data_dir).await;
     let (certificate, cell, password) = joined.context("this host could not join")?;
     let settings = host.settings(id, addr, cell);
     settings.create(data_dir, &certificate, None, password.as_ref())?;

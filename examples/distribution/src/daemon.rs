@@ -444,6 +444,11 @@ async fn start_host(
         shared = shared.with_name_server();
     }
     let (id, store) = (&settings.id, Arc::clone(&backend));
+    if settings.network.check_addr(settings.addr).is_err() {
+        tracing::warn!(
+            "jobs find neither databases nor other apps, because this host has an IPv6 address and gives them addresses of their own: set `network = \"host\"` in host.toml, which lets apps reach each other, or replace the host with one that has an IPv4 address"
+        );
+    }
     let range = match settings.network {
         Network::Host if settings.addr.is_loopback() => {
             return Ok(builder.with_network(shared).start().await?);

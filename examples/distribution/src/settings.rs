@@ -84,6 +84,17 @@ pub enum Network {
     Own(Option<AddressRange>),
 }
 
+impl Network {
+    /// Fails if jobs on a host with this address would find no name server and no database.
+    pub(crate) fn check_addr(self, addr: IpAddr) -> Result<()> {
+        ensure!(
+            self == Self::Host || addr.is_ipv4(),
+            "on a host with an IPv6 address, jobs with addresses of their own find neither databases nor other apps: name an IPv4 address with --addr, or let apps reach each other here with --network host"
+        );
+        Ok(())
+    }
+}
+
 impl FromStr for Network {
     type Err = flynn_host::Error;
 
@@ -195,6 +206,8 @@ impl Settings {
         store_password: Option<&Secret>,
     ) -> Result<()> {
         self.check()?;
+        // Not in `check`: a host that has this pair already must still start.
+        self.network.check_addr(self.addr)?;
         make(data_dir)?;
         ensure_free(data_dir)?;
         ensure_private(self.runtime, data_dir)?;
@@ -600,6 +613,21 @@ mod tests {
         assert!(error.to_string().contains("--runtime runc"), "{error}");
         settings.network = Network::Host;
         settings.check().unwrap();
+    }
+
+    #[test]
+    fn no_new_host_has_an_ipv6_address_and_jobs_with_addresses_of_their_own() {
+        let (dir, mut settings) = (tempfile::tempdir().unwrap(), Settings::of_test());
+        let certificate = certificate(&Authority::generate());
+        settings.addr = "fd00::1".parse().unwrap();
+        let created = settings.create(dir.path(), &certificate, None, None);
+        let error = created.unwrap_err();
+        assert!(error.to_string().contains("IPv6"), "{error}");
+        settings.check().unwrap();
+        settings.network = Network::Host;
+        settings
+            .create(dir.path(), &certificate, None, None)
+            .unwrap();
     }
 
     #[test]

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::{Admissions, Cell, TOKENS, forbidden, host_key};
-use crate::settings::{self, DISCOVERY_PORT};
+use crate::settings::{self, DISCOVERY_PORT, Network};
 
 /// A host that wants to join.
 #[derive(Serialize, Deserialize)]
@@ -32,6 +32,9 @@ pub(super) struct Application {
     /// What the cell remembers of a worker.
     #[serde(default)]
     machine: Option<AdmittedWorker>,
+    /// The host's address, if the host takes over the network setting of the admitting host.
+    #[serde(default)]
+    inheriting_addr: Option<IpAddr>,
     /// The name of the token.
     token: String,
     /// Proof that the host knows the token's secret. The secret is not sent: somebody else may answer in the cell's place.
@@ -69,6 +72,12 @@ impl Admissions {
         let own_key = hex::encode(&public_key);
         if !is_proven || ![id.as_str(), ""].contains(&holder) || ![&*own_key, ""].contains(&key) {
             return Err(used());
+        }
+        if self.cell.keeps_apps_apart
+            && let Some(addr) = application.inheriting_addr
+            && let Err(error) = Network::Own(None).check_addr(addr)
+        {
+            return Err(forbidden(&error.to_string()));
         }
         let role = daemon(is_worker);
         let identity = Identity {
@@ -176,6 +185,7 @@ pub(crate) async fn ask(
     id: &HostId,
     token: &str,
     addr: IpAddr,
+    inherits_network: bool,
     data_dir: &Path,
 ) -> Result<(Certificate, Cell, Option<Secret>)> {
     let (token, cell) = token.split_once('.').context(IS_CUT)?;
@@ -191,6 +201,7 @@ pub(crate) async fn ask(
             addr: addr.to_string(),
             capacity: detect_capacity(),
         }),
+        inheriting_addr: inherits_network.then_some(addr),
         token: name.to_owned(),
         proof: hex::encode(proof),
     };
@@ -224,6 +235,26 @@ mod tests {
     use super::{super::tests::cell, *};
 
     #[tokio::test]
+    async fn an_ipv6_host_that_would_keep_apps_apart_is_refused_and_keeps_its_token() {
+        let admissions = cell(&tempfile::tempdir().unwrap()).await;
+        let token = new_token(&*admissions.backend, false).await.unwrap();
+        let (name, secret) = token.split_at(TOKEN_NAME);
+        for (addr, is_admitted) in [("fd00::1", false), ("10.0.0.1", true)] {
+            let (id, key) = (HostId::parse("host1").unwrap(), KeyPair::generate());
+            let proof = mac(secret, &id, key.public()).finalize().into_bytes();
+            let application = Application {
+                id,
+                public_key: hex::encode(key.public()),
+                machine: None,
+                inheriting_addr: Some(addr.parse().unwrap()),
+                token: name.to_owned(),
+                proof: hex::encode(proof),
+            };
+            assert_eq!(admissions.admit(&application).await.is_ok(), is_admitted);
+        }
+    }
+
+    #[tokio::test]
     async fn a_token_admits_one_host_with_one_key() {
         let admissions = cell(&tempfile::tempdir().unwrap()).await;
         for (host, other, role) in [
@@ -241,6 +272,7 @@ mod tests {
                     id,
                     public_key: hex::encode(key.public()),
                     machine: None,
+                    inheriting_addr: None,
                     token: name.to_owned(),
                     proof: hex::encode(proof),
                 };

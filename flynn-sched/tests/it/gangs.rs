@@ -60,6 +60,7 @@ fn a_gang_without_room_takes_none_and_starts_when_there_is_some() {
 
 #[test]
 fn a_change_after_a_gang_has_a_guard_of_its_own() {
+    #[derive(Debug)]
     struct GangAndOne;
     impl Scheduler for GangAndOne {
         fn name(&self) -> &'static str {

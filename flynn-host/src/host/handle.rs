@@ -69,7 +69,7 @@ pub struct AttachSession {
     pub replay: Vec<Frame>,
     /// The live streams, if they were requested and the job has not ended.
     pub live: Option<Attached>,
-    /// The exit status, if the job has ended.
+    /// The exit status, if the job has ended with one. Otherwise the replay of an ended job ends with an error.
     pub exit: Option<u32>,
 }
 
@@ -251,17 +251,13 @@ impl HostHandle {
             let status = view.status;
             let mut replay = self.replay(id, request, None).await?;
             // A job that never ran has no exit status, and must not look like one that ended well.
-            let exit = if status.phase == Phase::Failed && status.exit_status.is_none() {
-                let why = status
-                    .error
-                    .as_deref()
-                    .unwrap_or("the job could not be run");
+            let has_ended = status.phase.is_final();
+            if has_ended && status.exit_status.is_none() {
+                let why = status.error.as_deref().unwrap_or(STOPPED);
                 replay.push(Frame::Error(why.to_owned()));
-                None
-            } else {
-                let code = u32::try_from(status.exit_status.unwrap_or(0)).unwrap_or(255);
-                status.phase.is_final().then_some(code)
-            };
+            }
+            let code = status.exit_status.filter(|_| has_ended);
+            let exit = code.map(|code| u32::try_from(code).unwrap_or(255));
             return Ok(AttachSession {
                 replay,
                 live: None,
@@ -510,6 +506,8 @@ fn frame(line: &LogLine) -> Frame {
     };
     Frame::Data(channel, Bytes::from(bytes))
 }
+
+const STOPPED: &str = "the job was stopped before its command had run: run it again";
 
 /// For how long processor time is measured.
 const SAMPLE: Duration = Duration::from_millis(100);

@@ -309,6 +309,26 @@ async fn who_waits_for_a_job_that_cannot_start_is_told_why() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_that_is_stopped_before_it_starts_has_no_exit_status() {
+    let cell = Cell::start().await;
+    let spec = JobSpec {
+        waits_for_attach: true,
+        restart: RestartPolicy::Never,
+        ..sh("true")
+    };
+    let id = cell.place(spec).await;
+    cell.stop(&id).await;
+    let host = cell.host().handle();
+    let ended = host.wait_for(&id, |view| view.status.phase == Phase::Done);
+    timeout(DEADLINE, ended).await.unwrap().unwrap();
+    let session = host.attach(&id, AttachRequest::ALL).await.unwrap();
+    assert_eq!(session.exit, None);
+    let last = session.replay.last();
+    assert!(matches!(last, Some(Frame::Error(_))), "{last:?}");
+    cell.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_volume_is_made_on_request_and_not_by_reading_it() {
     let cell = Cell::start().await;
     let api = Api::start(&cell).await;

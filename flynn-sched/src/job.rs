@@ -257,7 +257,7 @@ pub enum Phase {
     Done,
     /// It ended with another exit status and is not started again. Final.
     Crashed,
-    /// The host could not run it, or lost it. Final.
+    /// The host could not run it, lost it, or stopped a job that runs once although the cell did not ask. Final.
     Failed,
 }
 

@@ -540,6 +540,15 @@ fn a_job_that_no_client_comes_for_fails_and_says_so() {
 }
 
 #[test]
+fn a_job_that_runs_once_has_failed_if_only_its_host_stops_it() {
+    let mut f = Fixture::new();
+    f.run(0, &job("a", never()));
+    f.at(1, Event::StopAll);
+    f.at(2, Event::Exited(id("a"), 1, exit(0, 2)));
+    assert_eq!(f.status("a").phase, Phase::Failed);
+}
+
+#[test]
 fn a_job_that_was_lost_and_is_not_restarted_has_failed() {
     let mut f = Fixture::new();
     f.run(0, &job("a", never()));

@@ -251,13 +251,21 @@ impl JobState {
         }
     }
 
-    /// Sets a final phase, unless the job has one already.
+    /// Sets a final phase, unless the job has one already. A job that runs once has failed if only its host wanted it to stop.
     pub(super) fn set_final(&mut self, phase: Phase) {
-        if !self.status.phase.is_final() {
-            self.status.phase = phase;
-            if phase == Phase::Done {
-                self.status.error = None;
-            }
+        if self.status.phase.is_final() {
+            return;
+        }
+        self.status.phase = phase;
+        if phase != Phase::Done {
+            return;
+        }
+        self.status.error = None;
+        // Schedulers count a job as succeeded if it is done and the cell did not stop it.
+        let is_wanted = self.is_assigned && !self.job.is_stopping;
+        if self.is_stopping && is_wanted && self.job.spec.restart == RestartPolicy::Never {
+            self.status.phase = Phase::Failed;
+            self.status.error = Some("was stopped by its host before it had finished".to_owned());
         }
     }
 }

@@ -44,9 +44,7 @@ impl JobState {
             _ => {
                 let was_lost = state.status.started_at_ms.is_some();
                 let then = if state.status.phase.is_final() || state.is_stopping {
-                    if !state.status.phase.is_final() {
-                        state.status.phase = Phase::Done;
-                    }
+                    state.set_final(Phase::Done);
                     Then::End
                 } else if was_lost && state.job.spec.restart == RestartPolicy::Never {
                     state.status.phase = Phase::Failed;

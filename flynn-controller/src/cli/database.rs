@@ -162,6 +162,7 @@ impl Client<'_> {
         match command {
             PgCommand::Psql(it) => self.run(PSQL, it.args).await,
             PgCommand::Info => {
+                read_nothing()?;
                 let (style, query) = match self.context.format {
                     Format::Text => ("-Xqtx", INFO.to_owned()),
                     Format::Json => (
@@ -324,6 +325,7 @@ impl Client<'_> {
 
 /// Lets `dump` write to a file, which has its name only when all is there.
 async fn dump_to(to: DumpFile, dump: impl Future<Output = Result<ExitCode>>) -> Result<ExitCode> {
+    read_nothing()?;
     let Some(file) = to.file else {
         ensure!(
             !io::stdout().is_terminal(),
@@ -380,6 +382,12 @@ fn is_cut_off(dump: &File) -> bool {
         let end = file.len().saturating_sub(PART as u64);
         file.len() == 0 || is_dump && !has(end, "-- Dump completed")
     })
+}
+
+/// Gives the job an empty input. Ours is left for the caller, which may be a loop that reads it.
+fn read_nothing() -> Result<()> {
+    let empty = File::open("/dev/null").context("cannot read /dev/null")?;
+    Ok(dup2_stdin(empty)?)
 }
 
 /// Lets the job read a file as its standard input.

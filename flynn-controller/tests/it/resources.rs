@@ -620,11 +620,13 @@ async fn a_database_is_talked_to_saved_and_read_back_with_its_own_client() {
         String::from_utf8(output.stdout).unwrap()
     };
     sql("create schema more; create table more.t as select 7 as n; create table u (n int)").await;
-    let unreadable = std::fs::File::open(user.dir.path()).unwrap();
-    let mut psql = user.command(FLYNN);
-    let failed = psql.args(["-a", "shop", "pg", "psql"]).stdin(unreadable);
-    assert_eq!(failed.status().await.unwrap().code(), Some(1));
-    user.says("-a shop pg dump -f shop.dump").await;
+    // The input is a directory, so only a command that reads it fails.
+    for (args, code) in [("-a shop pg psql", 1), ("-a shop pg dump -f shop.dump", 0)] {
+        let unreadable = std::fs::File::open(user.dir.path()).unwrap();
+        let mut flynn = user.command(FLYNN);
+        let ended = flynn.args(args.split(' ')).stdin(unreadable).status();
+        assert_eq!(ended.await.unwrap().code(), Some(code), "{args}");
+    }
     sql("drop table more.t; insert into u values (1)").await;
     user.says("-a shop pg restore -f shop.dump").await;
     assert_eq!(

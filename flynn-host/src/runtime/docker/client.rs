@@ -229,10 +229,17 @@ async fn follow() -> io::Result<ExitCode> {
     fs::write(PID, std::process::id().to_string())?;
     let _input = pass_input(input, contained.has_stdin || terminal);
     let _ = pass_output(output, terminal).await;
-    let mut failures = 0;
+    let (mut failures, mut has_gap) = (0, false);
     let status = loop {
         match state(&engine, name).await {
-            Ok(state) if !state.running.unwrap_or_default() => break ended(&state, &contained),
+            Ok(state) if !state.running.unwrap_or_default() => {
+                let status = ended(&state, &contained);
+                // The streams of a job with input may be data, such as a dump. A part of that must not look complete.
+                if status.code == 0 && contained.has_stdin && (has_gap || failures > 0) {
+                    break ExitStatus::lost(CUT);
+                }
+                break status;
+            }
             // The engine is back and has kept its containers alive, or the container is about to end.
             Ok(_) => {
                 // Ask again after attaching: the output of a container that has ended meanwhile would never end.
@@ -242,6 +249,7 @@ async fn follow() -> io::Result<ExitCode> {
                 {
                     // No request fails if systemd holds the engine's socket. Then only more output shows the restart.
                     if failures > 0 || output.fill_buf().await.is_ok_and(|more| !more.is_empty()) {
+                        has_gap = true;
                         let _ = stderr().write_all(GAP).await;
                     }
                     failures = 0;
@@ -539,6 +547,7 @@ const MAX_HEAD: u64 = 16 * 1024;
 /// How long an engine may take to start another command.
 const START: Duration = Duration::from_secs(15);
 const GAP: &[u8] = b"flynn: output may be missing here, the Docker Engine was restarted\n";
+const CUT: &str = "was lost: the Docker Engine was restarted, so some of its input or output may be missing; check its result, or run it again";
 const REMOVED: &str = "was lost: its container was removed from the Docker Engine";
 const AWAY: &str = "was lost: it ended with the Docker Engine, which does not answer";
 /// How often an engine that went away is asked whether it is back.

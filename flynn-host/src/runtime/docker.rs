@@ -15,6 +15,7 @@
 //! [`client`].
 
 pub mod client;
+mod relay;
 
 use std::{
     collections::HashMap,

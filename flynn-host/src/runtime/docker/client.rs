@@ -39,7 +39,10 @@ use rustix::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::{
-    io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, copy, stderr, stdin, stdout},
+    io::{
+        AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, DuplexStream, copy, duplex,
+        stderr, stdin, stdout,
+    },
     net::{
         UnixStream,
         unix::{OwnedReadHalf, OwnedWriteHalf},
@@ -48,7 +51,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{connect, only, remove, status};
+use super::{connect, only, relay::relay, remove, status};
 use crate::runtime::{
     ExitStatus, TerminalSize,
     oci::{CONFIG, CONSOLE, ENDED, LOG, OTHER_PID, PID, PROCESS},
@@ -228,7 +231,7 @@ async fn follow() -> io::Result<ExitCode> {
     fs::write(INIT_IDENTITY, serde_json::to_vec(&init)?)?;
     fs::write(PID, std::process::id().to_string())?;
     let _input = pass_input(input, contained.has_stdin || terminal);
-    let _ = pass_output(output, terminal).await;
+    let _ = pass_output(output, terminal, init.as_ref()).await;
     let (mut failures, mut has_gap) = (0, false);
     let status = loop {
         match state(&engine, name).await {
@@ -253,7 +256,7 @@ async fn follow() -> io::Result<ExitCode> {
                         let _ = stderr().write_all(GAP).await;
                     }
                     failures = 0;
-                    let _ = pass_output(output, terminal).await;
+                    let _ = pass_output(output, terminal, init.as_ref()).await;
                 }
                 // Most likely it has ended now.
                 sleep(PAUSE / 10).await;
@@ -313,11 +316,12 @@ async fn follow_other() -> io::Result<ExitCode> {
         }
     };
     let pid = timeout(START, running).await??;
-    let followed = Followed::Other(id.clone(), Identity::of(pid).ok());
+    let command = Identity::of(pid).ok();
+    let followed = Followed::Other(id.clone(), command.clone());
     pass_signals(&engine, followed, terminal).await?;
     fs::write(OTHER_PID, std::process::id().to_string())?;
     let _input = pass_input(input, true);
-    let _ = pass_output(output, terminal).await;
+    let _ = pass_output(output, terminal, command.as_ref()).await;
     let code = loop {
         match engine.inspect_exec(&id).await {
             Ok(state) if state.running.unwrap_or_default() => sleep(PAUSE / 50).await,
@@ -412,8 +416,24 @@ fn pass_input(mut to: OwnedWriteHalf, has_stdin: bool) -> Option<OwnedWriteHalf>
     None
 }
 
-/// Forwards the container's output until it ends, or the engine does.
-async fn pass_output(mut from: BufReader<OwnedReadHalf>, has_terminal: bool) -> io::Result<()> {
+/// Forwards the output of `process` until it ends, or the engine does.
+async fn pass_output(
+    from: BufReader<OwnedReadHalf>,
+    has_terminal: bool,
+    process: Option<&Identity>,
+) -> io::Result<()> {
+    let exited = async {
+        while process.is_some_and(Identity::is_alive) {
+            sleep(PAUSE / 5).await;
+        }
+    };
+    let (to, relayed) = duplex(RELAYED_BYTES);
+    tokio::try_join!(relay(from, to, exited), write_output(relayed, has_terminal))?;
+    Ok(())
+}
+
+/// Writes the engine's stream to our standard output and error.
+async fn write_output(mut from: DuplexStream, has_terminal: bool) -> io::Result<()> {
     let (mut stdout, mut stderr) = (stdout(), stderr());
     if has_terminal {
         copy(&mut from, &mut stdout).await?;
@@ -544,6 +564,8 @@ const RESIZED: i32 = 28;
 /// The engine always has detach keys; nobody types these.
 const NO_KEYS: &str = "ctrl-@,ctrl-@,ctrl-@,ctrl-@,ctrl-@,ctrl-@,ctrl-@,ctrl-@";
 const MAX_HEAD: u64 = 16 * 1024;
+/// How much output waits here while its process runs.
+const RELAYED_BYTES: usize = 16 * 1024;
 /// How long an engine may take to start another command.
 const START: Duration = Duration::from_secs(15);
 const GAP: &[u8] = b"flynn: output may be missing here, the Docker Engine was restarted\n";

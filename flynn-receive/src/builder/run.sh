@@ -8,10 +8,11 @@ app=$(cd "$(dirname "$0")/.." && pwd) || exit 1
 cd "$app" || exit 1
 HOME=$app
 export HOME
+# Standard input and output may be the command's data.
 for profile in .profile.d/*.sh .profile; do
     # shellcheck disable=SC1090
     [ -r "$profile" ] && . "./$profile"
-done
+done </dev/null >&2
 # Without a command, `env` would print all variables, also the secret ones.
 flynn_env() {
     for flynn_word in "$@"; do

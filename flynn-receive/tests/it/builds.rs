@@ -654,7 +654,7 @@ async fn the_runner_becomes_the_program_whatever_the_line_looks_like() {
     workshop
         .file("Procfile", "web: ./server\n")
         .file("server", "#!/bin/sh\n")
-        .file(".profile.d/own.sh", "export FROM_PROFILE=yes\n");
+        .file(".profile.d/own.sh", "echo hi; export FROM_PROFILE=yes\n");
     let server = workshop.source.join("server");
     fs::set_permissions(server, fs::Permissions::from_mode(0o755)).unwrap();
     workshop.build().await.unwrap();

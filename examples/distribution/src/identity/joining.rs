@@ -77,7 +77,7 @@ impl Admissions {
             && let Some(addr) = application.inheriting_addr
             && let Err(error) = Network::Own(None).check_addr(addr)
         {
-            return Err(forbidden(&error.to_string()));
+            return Err(forbidden(error.to_string()));
         }
         let role = daemon(is_worker);
         let identity = Identity {

@@ -151,13 +151,21 @@ impl Rollout {
         if let Some(failure) = self.count_crashes(plan, observed) {
             return failure;
         }
+        if let Some(failure) = self.failed_canary(plan, observed) {
+            return failure;
+        }
         let is_reached = self.is_reached(plan, observed);
         if self.is_abandoned && (is_reached || !observed.is_command_running) {
             return Action::fail(Deployment::CANCELLED.to_owned(), ProcessType::RELEASE);
         }
         if !is_reached {
+            let trial = plan.trial.unwrap_or_default();
+            let are_canaries_up =
+                self.wait == Wait::Trial && self.missing(plan, observed).next().is_none();
             let timeout = match self.wait {
-                Wait::Trial => plan.trial.unwrap_or_default(),
+                Wait::Trial if are_canaries_up => trial,
+                // A canary that moves to another host gets time to come up there.
+                Wait::Trial => trial.saturating_add(plan.timeout),
                 _ => plan.timeout,
             };
             let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
@@ -170,7 +178,7 @@ impl Rollout {
                 );
             }
             // Old jobs that stop slowly are no fault of the new release: the deployment goes on without waiting.
-            if !matches!(self.wait, Wait::Down | Wait::Trial) {
+            if self.wait != Wait::Down && !are_canaries_up {
                 return self.timed_out(plan, observed);
             }
         }
@@ -238,7 +246,7 @@ impl Rollout {
         observed: &'a Observed,
     ) -> impl Iterator<Item = (&'a str, u32)> {
         let (counts, most) = match self.wait {
-            Wait::Canary => (plan.goal, 1),
+            Wait::Canary | Wait::Trial => (plan.goal, 1),
             _ => (&self.new, u32::MAX),
         };
         counts.iter().filter_map(move |(name, count)| {
@@ -319,6 +327,20 @@ impl Rollout {
         };
         let reason = format!("{what}. {}{hint}", self.outlook(plan));
         Some(Action::fail(reason, name))
+    }
+
+    /// Fails the trial if a canary is not up and its host reports an error. A failed health check does not end a job, so it is no crash.
+    fn failed_canary(&self, plan: Plan<'_>, observed: &Observed) -> Option<Action> {
+        if self.wait != Wait::Trial {
+            return None;
+        }
+        self.missing(plan, observed).find_map(|(name, _)| {
+            let failures = &observed.new.get(name)?.failures;
+            let cause = failures.iter().find_map(|it| it.cause.as_deref())?;
+            let outlook = self.outlook(plan);
+            let reason = format!("The canary of `{name}` failed: {cause}. {outlook}");
+            Some(Action::fail(reason, name))
+        })
     }
 
     fn timed_out(&self, plan: Plan<'_>, observed: &Observed) -> Action {

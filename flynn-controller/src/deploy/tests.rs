@@ -1,3 +1,5 @@
+mod canaries;
+
 use flynn_sched::GroupStatus;
 use proptest::prelude::*;
 

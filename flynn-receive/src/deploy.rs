@@ -105,7 +105,7 @@ impl Deployer {
     }
 
     /// Makes `release` the app's, in the place of `current`. An app that was never scaled is started with one job, or as
-    /// `scale` says.
+    /// `scale` says. Later, `scale` gives the counts of new process types.
     ///
     /// # Errors
     ///
@@ -151,7 +151,8 @@ impl Deployer {
             console.line(line).await;
         }
         let new = NewDeployment {
-            processes: counts,
+            // The controller takes only the counts of types that were never scaled.
+            processes: counts.into_iter().chain(scale.clone()).collect(),
             ..NewDeployment::of(&release.id).based_on(current.map(|current| &*current.id))
         };
         let output = self.output(app, release).await;
@@ -369,8 +370,8 @@ impl Deployer {
     }
 }
 
-/// A line for each process type that `release` adds to `current`, and that gets no jobs from the deployment's `counts` or from the
-/// `scale` of `flynn.toml`.
+/// A line for each process type that `release` adds to `current`, and that gets no jobs from the deployment's `counts`, unless the
+/// `scale` of `flynn.toml` asks for none.
 fn idle_types(
     app: &App,
     current: &Release,
@@ -382,7 +383,8 @@ fn idle_types(
     let line = |name: &String| {
         let command = format!("flynn -a {app} scale {name}=1");
         match counts.get(name) {
-            None if !scale.contains_key(name) => Some(format!(
+            _ if scale.get(name) == Some(&0) => None,
+            None => Some(format!(
                 "-----> {name} is new and has no jobs: start one with `{command}`"
             )),
             Some(0) => Some(format!(

@@ -86,7 +86,7 @@ pub struct NewDeployment {
     /// The release to come.
     #[serde(rename = "id")]
     pub release: String,
-    /// The counts that an app is started with if it was never scaled.
+    /// The counts of process types that were never scaled. The other types keep theirs.
     #[serde(default)]
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub processes: Counts,

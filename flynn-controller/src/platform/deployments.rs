@@ -60,9 +60,10 @@ impl Platform {
         let mut wanted = self.store.next_formation(&app, &release).await?;
         wanted.processes.retain(|name, _| release.has_scaled(name));
         // A release that has served may always come back with the present counts.
-        let is_back = release.served_at.is_some() && !wanted.processes.is_empty();
-        if wanted.processes.is_empty() {
-            wanted.processes.clone_from(&new.processes);
+        let mut is_back = release.served_at.is_some() && !wanted.processes.is_empty();
+        for (name, count) in &new.processes {
+            is_back &= wanted.processes.contains_key(name);
+            wanted.processes.entry(name.clone()).or_insert(*count);
         }
         let state = self.cluster.snapshot().await?;
         let old = match self.current_release(&app.id).await {

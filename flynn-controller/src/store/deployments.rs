@@ -41,7 +41,7 @@ impl Store {
     }
 
     /// Creates a deployment. Its strategy, timeout and batch size come from the app, its counts and tags from the
-    /// formation of the current release; an app that was never scaled is started with the counts of `new`. When there is
+    /// formation of the current release; process types that were never scaled get the counts of `new`. When there is
     /// nothing to start or to stop it is complete at once, and its release current, with the formation of the one before.
     ///
     /// # Errors
@@ -107,15 +107,16 @@ impl Store {
                 // The scale of an app that is stopped goes with its releases, too.
                 if let Some(old) = &old {
                     self.plan_formation_removal(&mut txn, old).await?;
-                    if record.rollout.new.is_empty() {
-                        self.write_counts(
-                            &mut txn,
-                            deployment,
-                            &deployment.new_release,
-                            &deployment.processes,
-                        )
-                        .await?;
-                    }
+                }
+                let has_counts = old.is_some() || !deployment.processes.is_empty();
+                if has_counts && record.rollout.new.is_empty() {
+                    self.write_counts(
+                        &mut txn,
+                        deployment,
+                        &deployment.new_release,
+                        &deployment.processes,
+                    )
+                    .await?;
                 }
                 self.plan_current_release(&mut txn, &stored, &release.value).await?;
             } else {
@@ -545,8 +546,8 @@ fn new_record(
     } = next;
     processes.retain(|name, _| release.has_scaled(name));
     tags.retain(|name, _| release.processes.contains_key(name));
-    if processes.is_empty() {
-        processes.clone_from(first);
+    for (name, count) in first {
+        processes.entry(name.clone()).or_insert(*count);
     }
     let strategy = if app.strategy.is_empty() {
         DEFAULT_STRATEGY

@@ -14,7 +14,6 @@ use flynn_controller::{
     http::{Client, ClientError},
     model::{
         App, Counts, Cron, HealthCheck, Limits, NewRoute, ProcessResources, ProcessType, Release,
-        ScaleRequest,
     },
 };
 use flynn_router::{Domain, Route};
@@ -273,22 +272,19 @@ impl Settings {
         Ok(())
     }
 
-    /// Applies scale, routes and crons, once `release` is live. All apps have their names in `shared_domain`.
+    /// Applies routes and crons, once the release is live. All apps have their names in `shared_domain`.
     pub(crate) async fn apply(
         &self,
         controller: &Client,
         app: &App,
-        release: &Release,
         shared_domain: Option<&str>,
         console: &Console,
     ) -> Result<()> {
-        let scaled = self.scale_new_types(controller, app, release, console);
-        let scaled = scaled.await;
         let routes = self.add_routes(controller, app, shared_domain, console);
         let routes = routes.await;
         // One failure does not keep the rest from being applied.
         let crons = self.put_crons(controller, app, console).await;
-        scaled.and(crons).and(routes)
+        crons.and(routes)
     }
 
     async fn add_routes(
@@ -391,41 +387,6 @@ impl Settings {
                 console
                     .line(format!("=====> {name} runs at {}", new.schedule))
                     .await;
-            }
-        }
-        Ok(())
-    }
-
-    /// Starts process types that the app did not have when it was deployed first.
-    async fn scale_new_types(
-        &self,
-        controller: &Client,
-        app: &App,
-        release: &Release,
-        console: &Console,
-    ) -> Result<()> {
-        if self.scale.is_empty() {
-            return Ok(());
-        }
-        let formation = controller
-            .formation(&app.id, &release.id)
-            .await
-            .map_err(failed("scale"))?;
-        let mut new = self.scale.clone();
-        new.retain(|name, _| !formation.iter().any(|it| it.processes.contains_key(name)));
-        if !new.is_empty() {
-            // Nothing would stop the jobs of a release that was replaced meanwhile.
-            let request = ScaleRequest::to(&app.id, &release.id, new).while_current();
-            let scaled = controller.scale(&request).await;
-            let is_replaced = |error: &ClientError| error.is_conflict() && !error.is_transient();
-            if scaled.as_ref().is_err_and(is_replaced) {
-                let line = format!(
-                    "-----> Another deployment has followed, so [scale] of flynn.toml is not applied: check the counts with `flynn -a {} scale`",
-                    app.name
-                );
-                console.line(line).await;
-            } else {
-                scaled.map_err(failed("scale"))?;
             }
         }
         Ok(())

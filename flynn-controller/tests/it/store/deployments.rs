@@ -144,7 +144,27 @@ async fn a_release_made_from_another_than_the_current_one_is_not_deployed() {
     store.create_deployment("blog", &next).await.unwrap();
 }
 
-/// The first counts are for an app that was never scaled.
+#[tokio::test]
+async fn a_deployment_takes_the_counts_of_types_that_were_never_scaled() {
+    let store = store();
+    let app = an_app(&store, "blog").await;
+    for (first, expected) in [
+        (counts(&[("web", 0)]), counts(&[("web", 0)])),
+        (
+            counts(&[("web", 1), ("worker", 2)]),
+            counts(&[("web", 0), ("worker", 2)]),
+        ),
+    ] {
+        let new = NewDeployment {
+            processes: first,
+            ..NewDeployment::of(a_release(&store, &app).await.id)
+        };
+        let deployment = store.create_deployment("blog", &new).await.unwrap();
+        assert_eq!(deployment.processes, expected);
+    }
+}
+
+/// The first counts are for process types that were never scaled.
 #[tokio::test]
 async fn a_stopped_app_stays_stopped_and_keeps_its_tags() {
     let store = store();

@@ -48,24 +48,11 @@ pub(super) async fn run(context: &Context, name: &str, path: Option<&str>) -> Re
                 ..Port::default()
             });
         }
-        let ports = process.ports.iter_mut().filter(|port| port.proto != "udp");
-        let services: Vec<_> = ports.filter_map(|port| port.service.as_mut()).collect();
-        ensure!(
-            !services.is_empty(),
-            "{name} has no port that gets requests"
-        );
-        for service in services {
-            let check = service.check.get_or_insert_default();
-            let (kind, path) = match path {
-                TCP => (TCP, ""),
-                path => ("http", path),
-            };
-            *check = HealthCheck {
-                kind: kind.to_owned(),
-                path: path.to_owned(),
-                ..check.clone()
-            };
-        }
+        let has_port = match path {
+            TCP => process.set_check(TCP, ""),
+            path => process.set_check("http", path),
+        };
+        ensure!(has_port, "{name} has no port that gets requests");
         Ok(())
     })
     .await

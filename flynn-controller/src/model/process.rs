@@ -95,6 +95,20 @@ impl ProcessType {
     pub fn full_args(&self) -> Vec<String> {
         full_args(&self.args, &self.entrypoint, &self.cmd)
     }
+
+    /// Sets the [kind](HealthCheck::kind) and the path of the check of each port that gets requests. Returns whether there is such a port.
+    #[must_use]
+    pub fn set_check(&mut self, kind: &str, path: &str) -> bool {
+        let mut has_port = false;
+        let ports = self.ports.iter_mut().filter(|port| port.proto != "udp");
+        for service in ports.filter_map(|port| port.service.as_mut()) {
+            let check = service.check.get_or_insert_default();
+            kind.clone_into(&mut check.kind);
+            path.clone_into(&mut check.path);
+            has_port = true;
+        }
+        has_port
+    }
 }
 
 /// A port of a process type.

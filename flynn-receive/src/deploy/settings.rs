@@ -12,9 +12,7 @@ use std::{
 
 use flynn_controller::{
     http::{Client, ClientError},
-    model::{
-        App, Counts, Cron, HealthCheck, Limits, NewRoute, ProcessResources, ProcessType, Release,
-    },
+    model::{App, Counts, Cron, Limits, NewRoute, ProcessResources, ProcessType, Release},
 };
 use flynn_router::{Domain, Route};
 use flynn_sched::Bytes;
@@ -259,14 +257,10 @@ impl Settings {
         for (name, path) in &self.health {
             let process = release.processes.get_mut(name);
             let process = process.ok_or_else(|| process_of("health", name))?;
-            let ports = process.ports.iter_mut().filter(|port| port.proto != "udp");
-            for service in ports.filter_map(|port| port.service.as_mut()) {
-                let check = service.check.get_or_insert_default();
-                *check = HealthCheck {
-                    kind: "http".to_owned(),
-                    path: path.clone(),
-                    ..check.clone()
-                };
+            if !process.set_check("http", path) {
+                return Err(refused(format!(
+                    "health.{name}: {name} has no port that gets requests; remove the line, or use $PORT in its command"
+                )));
             }
         }
         Ok(())
@@ -542,6 +536,17 @@ mod tests {
             .processes
             .insert("web".to_owned(), ProcessType::default());
         settings.change(&mut release, true).unwrap();
+    }
+
+    #[test]
+    fn a_health_path_for_a_type_without_a_port_is_refused() {
+        let settings = Settings::parse("[health]\nworker = '/up'").unwrap();
+        let mut release = Release {
+            processes: [("worker".to_owned(), ProcessType::default())].into(),
+            ..Release::default()
+        };
+        let error = settings.change(&mut release, true).unwrap_err().to_string();
+        assert!(error.contains("worker has no port"), "{error}");
     }
 
     #[test]

@@ -184,6 +184,9 @@ async fn restore_all(
     }
     backend.delete(&restoring, Condition::Any).await?;
     note("All is restored; the apps start.");
+    note(
+        "Keys, tokens, users and roles that were removed after the backup work again: remove them again.",
+    );
     // Before the waits: if an app does not start, the operator needs `flynn` to see why.
     if let Err(error) = configure_restored(operator, own, limit).await {
         note(&format!("`flynn` may not work on this host: {error:#}."));

@@ -10,7 +10,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use flynn_discovery::Backend;
 use flynn_router::Route;
-use flynn_sched::{Cluster, ClusterState, Group, GroupKind, Phase};
+use flynn_sched::{
+    Cluster, ClusterState, Group, GroupKind, Phase,
+    placement::{HostState, Need, Obstacle, obstacle},
+};
 use futures::StreamExt as _;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
@@ -372,7 +375,7 @@ impl Bootstrap {
             for group in state.groups().filter(is_ours) {
                 let wanted = match group.kind {
                     GroupKind::Service { count } => count as usize,
-                    GroupKind::Omni { per_host } => per_host as usize * hosts_in(state),
+                    GroupKind::Omni { per_host } => per_host as usize * hosts_for(state, group),
                     _ => continue,
                 };
                 let jobs = || state.jobs_of(&group.id);
@@ -469,6 +472,43 @@ fn upgraded(present: &ProcessResources, mut manifest: ProcessResources) -> Proce
 
 /// How many hosts can have parts of the platform.
 fn hosts_in(state: &ClusterState) -> usize {
+    servers(state).count()
+}
+
+/// How many hosts get a job of a group for all hosts. Tags and taints may exclude some.
+fn hosts_for(state: &ClusterState, group: &Group) -> usize {
+    let need = Need::of(group);
+    servers(state)
+        .filter(|host| !obstacle(host, &need).is_some_and(Obstacle::is_for_good))
+        .count()
+}
+
+fn servers(state: &ClusterState) -> impl Iterator<Item = &HostState> {
     let hosts = state.hosts().filter(|host| host.is_schedulable());
-    hosts.filter(|host| !host.host.is_worker).count()
+    hosts.filter(|host| !host.host.is_worker)
+}
+
+#[cfg(test)]
+mod tests {
+    use flynn_sched::{Constraint, GroupId, Host, HostId, JobSpec, Resources};
+
+    use super::*;
+
+    #[test]
+    fn no_job_is_awaited_on_a_host_that_lacks_the_tags() {
+        let mut state = ClusterState::default();
+        for id in ["host1", "host2"] {
+            let mut host = Host::new(HostId::parse(id).unwrap(), Resources::default());
+            host.tags.insert("name".to_owned(), id.to_owned());
+            state = state.host_joined(host, 0).unwrap();
+        }
+        let mut spec = JobSpec::default();
+        spec.constraints.push(Constraint::Tag {
+            key: "name".to_owned(),
+            value: "host1".to_owned(),
+        });
+        let kind = GroupKind::Omni { per_host: 1 };
+        let group = Group::new(GroupId::parse("edge").unwrap(), kind, spec);
+        assert_eq!((hosts_in(&state), hosts_for(&state, &group)), (2, 1));
+    }
 }

@@ -16,6 +16,7 @@ mod file;
 mod keys;
 mod restore;
 mod running;
+mod volume_hosts;
 mod workers;
 
 use std::{

@@ -20,7 +20,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use flynn_appliance::Archive;
 use flynn_controller::{
     bootstrap::{Bootstrap, Step},
-    model::{App, Artifact, Formation, Release, Volume},
+    model::{App, Volume},
     reconcile::reconcile,
 };
 use flynn_discovery::{
@@ -31,9 +31,7 @@ use flynn_host::{
     blob::{self, BlobName, BlobStore as _, DeleteOptions, HttpBlobStore, PutOptions},
     operator::Operator,
 };
-use flynn_sched::{
-    Cluster as _, ClusterState, Group, GroupId, Transaction, spec::is_image, transaction::Change,
-};
+use flynn_sched::{Cluster as _, ClusterState, Group, GroupId, Transaction, transaction::Change};
 use futures::{StreamExt as _, TryStreamExt as _, future::try_join_all};
 use serde::de::IgnoredAny;
 use serde_json::Value;
@@ -43,11 +41,12 @@ use tokio::{
 };
 
 use super::{
-    APPS, ARTIFACTS, BLOBS, BROKEN, IMAGES, PROBLEMS, RELEASES, RESTORING, Store, Summary,
-    change_volumes, client, databases, deployed_blobs,
+    APPS, BLOBS, BROKEN, IMAGES, PROBLEMS, RELEASES, RESTORING, Store, Summary, client, databases,
+    deployed_blobs,
     file::{Item, Reader, content_of},
     keys::{Class, class},
     passphrase, path_of, running, values,
+    volume_hosts::place_volumes,
 };
 use crate::{
     blobs,
@@ -218,57 +217,6 @@ async fn begin(operator: &Operator) -> Result<bool> {
     let absent = Condition::Absent;
     backend.put(&restoring, "".into(), absent).await?;
     Ok(false)
-}
-
-/// Gives each volume a host of this cell, and returns them by their place in the backup.
-///
-/// Volumes of one process type stay together. Their host is the one of the same name, or else that with the fewest, among those with the
-/// tags and the runtime that the jobs need.
-fn place_volumes(store: &mut Store, state: &ClusterState) -> Result<BTreeMap<String, Volume>> {
-    let apps: Vec<App> = values(store, APPS);
-    let formations: Vec<Formation> = values(store, "controller/state/formations/");
-    let mut images: Vec<Artifact> = values(store, ARTIFACTS);
-    images.retain(|artifact| is_image(&artifact.uri));
-    let mut of_images: Vec<Release> = values(store, RELEASES);
-    of_images.retain(|release| {
-        images
-            .iter()
-            .any(|image| release.artifacts.contains(&image.id))
-    });
-    let mut used: BTreeMap<String, usize> = BTreeMap::new();
-    let mut placed = BTreeMap::new();
-    change_volumes(store, |name, volumes| {
-        let app = apps.iter().find(|app| app.first_name() == name);
-        let release = app.and_then(|app| app.release.as_ref());
-        let has_image = of_images.iter().any(|it| Some(&it.id) == release);
-        let mut hosts: BTreeMap<String, String> = BTreeMap::new();
-        // Volumes in use choose the host: a removed one may have been on another.
-        let mut volumes: Vec<&mut Volume> = volumes.iter_mut().collect();
-        volumes.sort_by_key(|volume| volume.decommissioned_at.is_some());
-        for volume in volumes {
-            let tags = formations
-                .iter()
-                .filter(|formation| app.is_some_and(|app| app.id == formation.app))
-                .find_map(|formation| formation.tags.get(&volume.job_type));
-            let host = hosts.entry(volume.job_type.clone()).or_insert_with(|| {
-                let hosts = state.hosts().filter(|host| host.is_schedulable());
-                let best = hosts.min_by_key(|host| {
-                    let has = |(key, value)| host.host.tags.get(key) == Some(value);
-                    let id = host.id().as_str();
-                    let is_unfit = !tags.into_iter().flatten().all(has)
-                        || (has_image && host.host.refuses_images);
-                    (is_unfit, id != volume.host_id, used.get(id).copied())
-                });
-                best.map(|host| host.id().to_string()).unwrap_or_default()
-            });
-            volume.host_id.clone_from(host);
-            volume.former_hosts.clear();
-            *used.entry(host.clone()).or_default() += 1;
-            placed.insert(path_of(volume), volume.clone());
-        }
-        Ok(())
-    })?;
-    Ok(placed)
 }
 
 /// Splits the store into the keys that are written first, and those that start users' apps.
@@ -611,8 +559,6 @@ const STEPS: &str =
 
 #[cfg(test)]
 mod tests {
-    use flynn_controller::model::Time;
-    use flynn_sched::{Host, HostId, Resources};
     use serde_json::json;
 
     use super::*;
@@ -661,25 +607,5 @@ mod tests {
         let without = json!({"id": "shop", "unknown": 1});
         assert_eq!(values::<Value>(&first, APPS), [without]);
         assert_eq!(values::<Value>(&last, APPS), [app]);
-    }
-
-    #[test]
-    fn a_removed_volume_does_not_choose_the_host_of_one_in_use() {
-        let mut state = ClusterState::default();
-        for id in ["host1", "host2"] {
-            let host = Host::new(HostId::parse(id).unwrap(), Resources::default());
-            state = state.host_joined(host, 0).unwrap();
-        }
-        let on = |host: &str, decommissioned_at: Option<Time>| Volume {
-            id: format!("of-{host}"),
-            host_id: host.to_owned(),
-            decommissioned_at,
-            ..Volume::default()
-        };
-        let volumes = [on("host1", Some(Time::now())), on("host2", None)];
-        let key = Key::parse("controller/state/volumes/shop").unwrap();
-        let mut store = vec![vec![Op::put(key, serde_json::to_vec(&volumes).unwrap())]];
-        let placed = place_volumes(&mut store, &state).unwrap();
-        assert_eq!(placed[&path_of(&volumes[1])].host_id, "host2");
     }
 }

@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use flynn_controller::model::{App, Artifact, Formation, Release, Volume};
+use flynn_discovery::cli::output::note;
 use flynn_sched::{ClusterState, spec::is_image};
 
 use super::{APPS, ARTIFACTS, RELEASES, Store, change_volumes, path_of, values};
 
 /// Gives each volume a host of this cell, and returns them by their place in the backup.
 ///
-/// Volumes of one process type stay together. Their host is the one of the same name, or else that with the fewest, among those with the
-/// tags and the runtime that the jobs need.
+/// Volumes of one process type stay together. Among the hosts with the tags and the runtime that the jobs need, they get the one of the
+/// same name, or else that with the fewest. Servers come before workers, which are trusted less; hosts with taints come last.
 pub(super) fn place_volumes(
     store: &mut Store,
     state: &ClusterState,
@@ -43,14 +44,23 @@ pub(super) fn place_volumes(
                 .find_map(|formation| formation.tags.get(&volume.job_type));
             let host = hosts.entry(volume.job_type.clone()).or_insert_with(|| {
                 let hosts = state.hosts().filter(|host| host.is_schedulable());
-                let best = hosts.min_by_key(|host| {
+                let ranks = hosts.map(|host| {
                     let has = |(key, value)| host.host.tags.get(key) == Some(value);
                     let id = host.id().as_str();
                     let is_unfit = !tags.into_iter().flatten().all(has)
                         || (has_image && host.host.refuses_images);
-                    (is_unfit, id != volume.host_id, used.get(id).copied())
+                    let kind = (!host.host.taints.is_empty(), host.host.is_worker);
+                    let count = used.get(id).copied();
+                    (is_unfit, id != volume.host_id, kind, count, id)
                 });
-                best.map(|host| host.id().to_string()).unwrap_or_default()
+                let (is_unfit, .., id) = ranks.min().unwrap_or_default();
+                if is_unfit {
+                    let (name, process) = (app.map_or(name, |app| &*app.name), &volume.job_type);
+                    note(&format!(
+                        "No host has the tags and the runtime that {process} of {name} needs, so its jobs wait: give them to {id}, which gets its volumes."
+                    ));
+                }
+                id.to_owned()
             });
             volume.host_id.clone_from(host);
             volume.former_hosts.clear();
@@ -88,5 +98,25 @@ mod tests {
         let mut store = vec![vec![Op::put(key, serde_json::to_vec(&volumes).unwrap())]];
         let placed = place_volumes(&mut store, &state).unwrap();
         assert_eq!(placed[&path_of(&volumes[1])].host_id, "host2");
+    }
+
+    #[test]
+    fn a_volume_goes_to_a_worker_only_if_it_was_there() {
+        let mut state = ClusterState::default();
+        for id in ["host1", "host2"] {
+            let mut host = Host::new(HostId::parse(id).unwrap(), Resources::default());
+            host.is_worker = id == "host1";
+            state = state.host_joined(host, 0).unwrap();
+        }
+        for (old, new) in [("gone", "host2"), ("host1", "host1")] {
+            let volumes = [Volume {
+                host_id: old.to_owned(),
+                ..Volume::default()
+            }];
+            let key = Key::parse("controller/state/volumes/shop").unwrap();
+            let mut store = vec![vec![Op::put(key, serde_json::to_vec(&volumes).unwrap())]];
+            let placed = place_volumes(&mut store, &state).unwrap();
+            assert_eq!(placed[&path_of(&volumes[0])].host_id, new);
+        }
     }
 }

@@ -192,6 +192,10 @@ impl Platform {
 
     /// Purges the deleted apps whose week is over. Their volumes and databases have weeks of their own.
     pub async fn purge_apps(&self, now: Time) -> Result<()> {
+        if self.store.is_restoring().await? {
+            // Records of the app that are written later would stay for ever.
+            return Ok(());
+        }
         for tombstone in self.store.tombstones().await? {
             if tombstone.kept_until().after(PURGE_MARGIN) < now {
                 self.store.forget_tombstone(&tombstone).await?;

@@ -300,6 +300,10 @@ impl Platform {
     ///
     /// When the store or the cell cannot be read. A host that fails is logged.
     pub async fn purge_volumes(&self, now: Time) -> Result<()> {
+        if self.store.is_restoring().await? {
+            // A restore writes a volume's files after its record. Without the record, nothing would delete them.
+            return Ok(());
+        }
         let state = self.cluster.snapshot().await?;
         let is_due = |it: &Volume| {
             it.kept_until()

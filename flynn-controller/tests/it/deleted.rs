@@ -9,7 +9,7 @@ use flynn_controller::{
         PrivatePem, Release, Restore, TeamLimits, Time, Volume,
     },
 };
-use flynn_discovery::backend::{Condition, Prefix, list_all};
+use flynn_discovery::backend::{Condition, Key, Prefix, list_all};
 use flynn_router::RouteStore as _;
 use flynn_sched::{Cluster as _, Transaction, remote::log_drain::LogDrain};
 
@@ -300,6 +300,23 @@ async fn a_deleted_app_is_purged_after_a_week() {
         );
         assert_eq!(shop.traces().await.is_empty(), !is_kept);
     }
+}
+
+#[tokio::test]
+async fn no_app_or_volume_is_purged_while_a_backup_is_restored() {
+    let shop = shop().await;
+    let platform = shop
+        .world
+        .platform_with(Arc::<FakeStreams>::clone(&shop.streams));
+    shop.user.says("-a shop delete -y").await;
+    let key = Key::parse("controller/restoring").unwrap();
+    let put = shop.world.backend.put(&key, "".into(), Condition::Any);
+    put.await.unwrap();
+    let later = Time::from_millis(Time::now().as_millis() + 8 * 24 * HOUR_MS);
+    platform.purge_apps(later).await.unwrap();
+    platform.purge_volumes(later).await.unwrap();
+    assert_eq!(platform.deleted_apps().await.unwrap().len(), 1);
+    assert!(shop.streams.removed.lock().is_empty());
 }
 
 #[tokio::test]

@@ -415,7 +415,7 @@ async fn start_host(
         .id(settings.id.as_str())
         .link(DiscoveryCluster::new(Arc::clone(&backend)).with_lease_ttl(HOST_LEASE))
         .data_dir(data_dir)
-        .with_callers(Senders(flynn_controller::http::Routers::new(
+        .with_callers(Senders::new(flynn_controller::http::Routers::new(
             registry.clone(),
             parts.own.clone(),
         )))

@@ -15,7 +15,7 @@ use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::Futures
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
-    sync::watch,
+    sync::{Semaphore, watch},
     time::{sleep, timeout},
 };
 
@@ -50,19 +50,40 @@ impl Routers {
 
 /// The cell's routers, asked by a host whether they still need a job that is to stop.
 #[derive(Debug)]
-pub(super) struct Senders(pub(super) flynn_controller::http::Routers);
+pub(super) struct Senders {
+    routers: flynn_controller::http::Routers,
+    questions: Semaphore,
+}
+
+impl Senders {
+    pub(super) fn new(routers: flynn_controller::http::Routers) -> Self {
+        Self {
+            routers,
+            questions: Semaphore::new(MAX_QUESTIONS),
+        }
+    }
+
+    async fn use_instance(&self, service: &ServiceName, instance: &InstanceId) -> bool {
+        // The host limits how long a job waits for its callers, and so this wait, too.
+        let _permit = self.questions.acquire().await;
+        // If the store does not tell who the routers are, nobody can be asked.
+        matches!(self.routers.use_instance(service, instance).await, Ok(true))
+    }
+}
 
 #[async_trait]
 impl Callers for Senders {
     async fn gone(&self, service: &ServiceName, instance: &InstanceId) {
-        // If the store does not tell who the routers are, nobody can be asked.
-        while let Ok(true) = self.0.use_instance(service, instance).await {
+        while self.use_instance(service, instance).await {
             sleep(LOOK_AGAIN).await;
         }
     }
 }
 
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
+/// How many instances are asked about at once. Each takes a connection to the store and one to each router, and a refused
+/// connection counts as "not in use".
+const MAX_QUESTIONS: usize = 32;
 
 /// Follows the routers until this is dropped.
 pub(super) async fn follow(cell: Arc<dyn Cluster>, told: watch::Sender<Routers>) {
@@ -163,9 +184,26 @@ const PATIENCE: Duration = Duration::from_millis(700);
 
 #[cfg(test)]
 mod tests {
+    use flynn_controller::http::Secret;
+    use flynn_discovery::{Registry, backend::MemoryBackend};
     use flynn_sched::{GroupId, Host, HostId, JobId, JobSpec, Resources};
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stopping_job_waits_while_too_many_others_are_asked_about() {
+        let registry = Registry::new(Arc::new(MemoryBackend::new()));
+        let routers = flynn_controller::http::Routers::new(registry, Secret::new("key"));
+        let senders = Senders::new(routers);
+        let service = ServiceName::parse("shop-web").unwrap();
+        let instance = InstanceId::parse("job-0").unwrap();
+        let gone = || timeout(PATIENCE, senders.gone(&service, &instance));
+        let all = u32::try_from(MAX_QUESTIONS).unwrap();
+        let others = senders.questions.acquire_many(all).await.unwrap();
+        gone().await.unwrap_err();
+        drop(others);
+        gone().await.unwrap();
+    }
 
     #[test]
     fn a_host_that_reaches_only_its_own_router_names_all() {

@@ -268,9 +268,9 @@ async fn run(cli: Cli) -> Result<ExitCode> {
         Command::Info => app::info(&context).await,
         Command::Open => app::open(&context).await,
         Command::Rename { name } => app::rename(&context, name).await,
-        Command::Delete { purge, yes, remote } => match purge {
-            true => deleted::purge(&context, yes, &remote).await,
-            false => app::delete(&context, yes, &remote).await,
+        Command::Delete { purge, yes } => match purge {
+            true => deleted::purge(&context, yes).await,
+            false => app::delete(&context, yes).await,
         },
         Command::Doctor => return doctor::run(&context).await,
         Command::Explain { process_type } => explain::run(&context, process_type.as_deref()).await,

@@ -10,7 +10,7 @@ use futures::TryStreamExt as _;
 use super::{
     args::RemoteCommand,
     config::Cluster,
-    context::{Context, git, git_remotes},
+    context::{Context, git, git_remotes, remotes_of},
     output::{ago, note},
 };
 use crate::{
@@ -215,12 +215,12 @@ pub(super) async fn rename(context: &Context, name: String) -> Result<()> {
     Ok(())
 }
 
-pub(super) async fn delete(context: &Context, yes: bool, remote: &str) -> Result<()> {
+pub(super) async fn delete(context: &Context, yes: bool) -> Result<()> {
     let (client, app) = context.on_app().await?;
     let name = &app.name;
     warn_of_splits(&client, &app).await?;
     context.confirm(&format!("Delete {name} with its routes and releases?"), yes)?;
-    let deletion = delete_and_wait(context, &client, &app, remote).await?;
+    let deletion = delete_and_wait(context, &client, &app).await?;
     context.format.print(&deletion, |deletion| {
         let mut text = format!(
             "Deleted {name}. For 7 days `flynn restore {name}` brings it back, with its volumes and databases."
@@ -252,27 +252,21 @@ pub(super) async fn warn_of_splits(client: &Client, app: &App) -> Result<()> {
     Ok(())
 }
 
-/// Deletes an app, and the git remote of this name if it leads to the app and the user has only one cluster.
+/// Deletes an app, and the git remotes that lead to it if the user has only one cluster.
 pub(super) async fn delete_and_wait(
     context: &Context,
     client: &Client,
     app: &App,
-    remote: &str,
 ) -> Result<AppDeletion> {
     let deletion = deleted(client, app).await?;
-    let cluster = context.cluster()?;
-    let ours = [&*app.name, app.first_name()].map(|name| cluster.git_remote(name));
-    if git_remotes()
-        .iter()
-        .any(|(known, url)| known == remote && ours.contains(url))
-    {
+    for remote in remotes_of(context.cluster()?, app) {
         // Without the remote, a following `delete --purge` would go to the default cluster.
         if let Some(name) = context.cluster_to_name()? {
             note(&format!(
                 "The git remote `{remote}` is kept, so that commands here still go to cluster {name}. `git remote remove {remote}` removes it."
             ));
         } else {
-            let _ = git(&["remote", "remove", remote]);
+            let _ = git(&["remote", "remove", &remote]);
         }
     }
     Ok(deletion)

@@ -116,9 +116,6 @@ pub(crate) enum Command {
         /// Do not ask.
         #[arg(short, long)]
         yes: bool,
-        /// Name the git remote to remove too. With several clusters it is kept.
-        #[arg(short, long, default_value = "flynn")]
-        remote: String,
     },
     /// Look for what usually goes wrong, and say how to mend it.
     ///

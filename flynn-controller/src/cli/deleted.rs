@@ -33,7 +33,7 @@ pub(super) async fn restore(context: &Context, app: &str, name: Option<String>) 
 }
 
 /// Purges an app, and deletes it first if it is not deleted yet.
-pub(super) async fn purge(context: &Context, yes: bool, remote: &str) -> Result<()> {
+pub(super) async fn purge(context: &Context, yes: bool) -> Result<()> {
     let (client, name) = (patient_client(context)?, context.app()?);
     let living = match client.app(&name).await {
         Err(error) if error.is_not_found() => None,
@@ -67,7 +67,7 @@ pub(super) async fn purge(context: &Context, yes: bool, remote: &str) -> Result<
         yes,
     )?;
     if let Some(app) = &living {
-        app::delete_and_wait(context, &client, app, remote).await?;
+        app::delete_and_wait(context, &client, app).await?;
     }
     let purged = client
         .purge_app(living.as_ref().map_or(&name, |app| &app.id))

@@ -7,13 +7,14 @@ use std::{
         fd::AsFd as _,
         unix::fs::{FileExt as _, OpenOptionsExt as _},
     },
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::ExitCode,
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
 use jiff::civil::DateTime;
 use rustix::stdio::{dup2_stdin, dup2_stdout};
+use uuid::Uuid;
 
 use super::{
     args::database::{
@@ -341,16 +342,8 @@ async fn dump_to(to: DumpFile, dump: impl Future<Output = Result<ExitCode>>) -> 
         "{} is not a regular file: name one, or leave out -f for standard output",
         file.display()
     );
-    let mut part = file.clone().into_os_string();
-    part.push(".part");
-    let part = PathBuf::from(part);
-    let _ = fs::remove_file(&part);
-    let opened = File::options()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(&part);
-    let opened = opened.with_context(|| format!("cannot write {}", part.display()))?;
+    remove_abandoned_parts(&file);
+    let (part, opened) = create_part(&file)?;
     dup2_stdout(&opened)?;
     // Before it replaces an earlier dump.
     let ended = dump.await.and_then(|status| {
@@ -366,6 +359,43 @@ async fn dump_to(to: DumpFile, dump: impl Future<Output = Result<ExitCode>>) -> 
         fs::remove_file(&part)?;
     }
     ended
+}
+
+/// Creates `FILE.UUID.part` for one dump. It is locked while it is open, so that other dumps do not remove it.
+fn create_part(file: &Path) -> Result<(PathBuf, File)> {
+    let mut part = file.as_os_str().to_owned();
+    part.push(format!(".{}.part", Uuid::new_v4().simple()));
+    let part = PathBuf::from(part);
+    let opened = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&part);
+    let opened = opened.with_context(|| format!("cannot write {}", part.display()))?;
+    // On a file system without locks, other dumps get no lock either, and remove nothing.
+    let _ = opened.try_lock();
+    Ok((part, opened))
+}
+
+/// Removes what killed dumps to `file` have left: the parts that nobody has locked.
+fn remove_abandoned_parts(file: &Path) {
+    let Ok(entries) = fs::read_dir(file.with_file_name(".")) else {
+        return;
+    };
+    let start = format!("{}.", file.file_name().unwrap_or_default().display());
+    for entry in entries.flatten() {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let id = name
+            .strip_prefix(start.as_str())
+            .and_then(|rest| rest.strip_suffix(".part"));
+        if id.is_some_and(|id| Uuid::try_parse(id).is_ok())
+            && entry.file_type().is_ok_and(|kind| kind.is_file())
+            && let Ok(part) = File::options().write(true).open(entry.path())
+            && part.try_lock().is_ok()
+        {
+            let _ = fs::remove_file(entry.path());
+        }
+    }
 }
 
 /// Is a file empty, or does it begin as the dumps of MariaDB and MySQL do, and not end so? A pipe cannot be checked.
@@ -430,6 +460,22 @@ mod tests {
         let dumped = dump_to(to, async { Ok(ExitCode::SUCCESS) }).await;
         let error = dumped.unwrap_err().to_string();
         assert!(error.contains("not a regular file"), "{error}");
+    }
+
+    #[test]
+    fn a_dump_removes_the_part_of_a_killed_dump_but_not_of_a_running_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("shop");
+        let killed = dir
+            .path()
+            .join(format!("shop.{}.part", Uuid::new_v4().simple()));
+        let unrelated = dir.path().join("shop.1.part");
+        fs::write(&killed, "half").unwrap();
+        fs::write(&unrelated, "mine").unwrap();
+        let (running, _lock) = create_part(&file).unwrap();
+        remove_abandoned_parts(&file);
+        assert_ne!(create_part(&file).unwrap().0, running);
+        assert!(running.exists() && unrelated.exists() && !killed.exists());
     }
 
     #[test]

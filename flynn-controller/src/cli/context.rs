@@ -180,8 +180,14 @@ impl Context {
 
     /// The cluster that the git remotes lead to. If an app is named, only the remotes of that app count.
     fn remote_cluster(&self) -> Result<Option<&Cluster>> {
+        let listed = match try_git_remotes() {
+            Err(error) if self.config.clusters.len() > 1 => bail!(
+                "git cannot list the remotes that choose the cluster ({error}): mend that, or name the cluster with -c"
+            ),
+            listed => listed.unwrap_or_default(),
+        };
         let mut remotes = Vec::new();
-        for (remote, url) in git_remotes() {
+        for (remote, url) in listed {
             if let Some(cluster) = self.find_cluster(|it| app_of(it, &url).is_some())
                 && let Some(app) = app_of(cluster, &url)
             {
@@ -316,17 +322,34 @@ pub(super) fn read_password(prompt: &str) -> Result<String> {
     Ok(password)
 }
 
-/// The name and URL of each git remote; empty outside a repository.
+/// The name and URL of each git remote; empty outside a repository, and if git fails.
 pub(super) fn git_remotes() -> Vec<(String, String)> {
-    let Some(text) = git(&["remote", "-v"]) else {
-        return Vec::new();
+    try_git_remotes().unwrap_or_default()
+}
+
+/// The same, but a failure is an error, unless git is not installed or finds no repository.
+fn try_git_remotes() -> Result<Vec<(String, String)>> {
+    let mut command = git_command();
+    // Only the message tells git's failures apart, so it must be in English.
+    command.args(["remote", "-v"]).env("LC_ALL", "C");
+    let output = match command.output() {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        output => output?,
     };
-    text.lines()
-        .filter_map(|line| {
-            let (name, rest) = line.split_once('\t')?;
-            Some((name.to_owned(), rest.strip_suffix(" (push)")?.to_owned()))
-        })
-        .collect()
+    if !output.status.success() {
+        let said = String::from_utf8_lossy(&output.stderr);
+        if said.to_lowercase().contains("not a git repository") {
+            return Ok(Vec::new());
+        }
+        let status = output.status.to_string();
+        bail!("{}", said.lines().next().unwrap_or(&status));
+    }
+    let text = String::from_utf8_lossy(&output.stdout);
+    let remotes = text.lines().filter_map(|line| {
+        let (name, rest) = line.split_once('\t')?;
+        Some((name.to_owned(), rest.strip_suffix(" (push)")?.to_owned()))
+    });
+    Ok(remotes.collect())
 }
 
 /// The git remotes that lead only to this app. A remote such as `origin` may push to the app and have other URLs too.

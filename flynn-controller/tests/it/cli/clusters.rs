@@ -57,6 +57,19 @@ async fn a_named_app_is_on_the_cluster_that_its_git_remotes_lead_to() {
 }
 
 #[tokio::test]
+async fn a_failure_of_git_does_not_choose_the_default_cluster() {
+    let user = user_with(&["eu"]).await;
+    let asked = question(&user, "-a shop").await;
+    assert!(asked.contains("On cluster test:"), "{asked}");
+    git(&user, "init -q").await;
+    std::fs::write(user.dir.path().join(".git/config"), "[").unwrap();
+    let asked = question(&user, "-a shop").await;
+    assert!(asked.contains("git cannot list the remotes"), "{asked}");
+    let asked = question(&user, "-c eu").await;
+    assert!(asked.contains("On cluster eu:"), "{asked}");
+}
+
+#[tokio::test]
 async fn whoever_removes_the_default_cluster_is_told_the_next_one() {
     let user = user_with(&["eu", "us"]).await;
     for (name, next) in [

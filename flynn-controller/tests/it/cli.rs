@@ -3,6 +3,7 @@
 mod clusters;
 mod health;
 mod logout;
+mod output;
 mod remotes;
 
 use std::{net::TcpListener, process::Output, sync::Arc};

@@ -143,8 +143,8 @@ fn coloured(colour: &str, text: &str) -> String {
     }
 }
 
-/// One line on standard output. A reader that has gone away ends the program quietly, as it does for other tools. Any other error,
-/// such as a full disk, ends it with status 1.
+/// One line on standard output. A reader that has gone away ends the program quietly with status 141, as SIGPIPE does for other
+/// tools: the work may be unfinished. Any other error, such as a full disk, ends it with status 1.
 pub fn line(text: &str) {
     use std::io::Write as _;
     let mut out = stdout().lock();
@@ -155,9 +155,12 @@ pub fn line(text: &str) {
             let _ = writeln!(std::io::stderr(), "cannot write the output: {error}");
         }
         #[expect(clippy::exit, reason = "nobody gets our output any more")]
-        std::process::exit(i32::from(is_lost));
+        std::process::exit(if is_lost { 1 } else { BROKEN_PIPE });
     }
 }
+
+/// The exit status that a shell shows for a program that died of SIGPIPE.
+const BROKEN_PIPE: i32 = 128 + 13;
 
 /// One line on standard error: progress, and what is not the result.
 #[expect(clippy::print_stderr, reason = "this is where programs talk to people")]

@@ -14,7 +14,7 @@
 use std::{
     env, fs, io,
     os::unix::{fs::MetadataExt, process::CommandExt},
-    path::{Path, PathBuf},
+    path::{Component, Path, PathBuf, absolute},
     process::Command,
 };
 
@@ -82,9 +82,23 @@ fn listen_only_on(ports: &[u16]) -> Result<(), RulesetError> {
 /// Is `dir` among the system's files, which all jobs may read if the modes allow it?
 pub(super) fn is_system(dir: &Path) -> bool {
     // Landlock follows links.
-    let real = |path: &Path| fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let dir = real(dir);
     SYSTEM.iter().any(|it| dir.starts_with(real(Path::new(it))))
+}
+
+/// The absolute path without links that `path` has, or will have when its missing directories are created.
+fn real(path: &Path) -> PathBuf {
+    let path = absolute(path).unwrap_or_else(|_| path.to_owned());
+    let mut resolved = PathBuf::new();
+    for part in path.components() {
+        if part == Component::ParentDir {
+            resolved.pop();
+        } else {
+            resolved.push(part);
+            resolved = fs::canonicalize(&resolved).unwrap_or(resolved);
+        }
+    }
+    resolved
 }
 
 /// Gives a job its files and, as root, a user of its own.
@@ -320,6 +334,17 @@ mod tests {
         for other in ["/var/lib/flynn", "/tmp/flynn", "/optional"] {
             assert!(!is_system(Path::new(other)), "{other}");
         }
+    }
+
+    #[test]
+    fn a_directory_of_the_system_is_known_before_it_exists() {
+        let dir = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("/etc", dir.path().join("link")).unwrap();
+        assert!(is_system(&dir.path().join("link/missing/data")));
+        assert!(is_system(&dir.path().join("missing/../link/data")));
+        let to_root = "../".repeat(env::current_dir().unwrap().components().count());
+        assert!(is_system(&Path::new(&to_root).join("etc/missing")));
+        assert!(!is_system(&Path::new(&to_root).join("var/missing")));
     }
 
     /// Interprets the filter, because a kernel without x32 answers `ENOSYS` by itself.

@@ -10,7 +10,7 @@ use futures::TryStreamExt as _;
 use super::{
     args::RemoteCommand,
     config::Cluster,
-    context::{Context, git, git_remotes, remotes_of},
+    context::{Context, git, git_remotes},
     output::{ago, note},
 };
 use crate::{
@@ -252,21 +252,28 @@ pub(super) async fn warn_of_splits(client: &Client, app: &App) -> Result<()> {
     Ok(())
 }
 
-/// Deletes an app, and the git remotes that lead to it if the user has only one cluster.
+/// Deletes an app, and the git remote `flynn` if it leads to the app and the user has only one cluster.
+///
+/// Other remotes stay: without them, a following `delete --purge` would choose another app's.
 pub(super) async fn delete_and_wait(
     context: &Context,
     client: &Client,
     app: &App,
 ) -> Result<AppDeletion> {
     let deletion = deleted(client, app).await?;
-    for remote in remotes_of(context.cluster()?, app) {
+    let (cluster, remote) = (context.cluster()?, "flynn");
+    let ours = [&*app.name, app.first_name()].map(|name| cluster.git_remote(name));
+    if git_remotes()
+        .iter()
+        .any(|(known, url)| known == remote && ours.contains(url))
+    {
         // Without the remote, a following `delete --purge` would go to the default cluster.
         if let Some(name) = context.cluster_to_name()? {
             note(&format!(
                 "The git remote `{remote}` is kept, so that commands here still go to cluster {name}. `git remote remove {remote}` removes it."
             ));
         } else {
-            let _ = git(&["remote", "remove", &remote]);
+            let _ = git(&["remote", "remove", remote]);
         }
     }
     Ok(deletion)

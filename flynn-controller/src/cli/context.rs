@@ -352,22 +352,6 @@ fn try_git_remotes() -> Result<Vec<(String, String)>> {
     Ok(remotes.collect())
 }
 
-/// The git remotes that lead only to this app. A remote such as `origin` may push to the app and have other URLs too.
-pub(super) fn remotes_of(cluster: &Cluster, app: &App) -> Vec<String> {
-    let is_ours = |url: &str| {
-        app_of(cluster, url).is_some_and(|name| name == app.name || name == app.first_name())
-    };
-    let remotes = git_remotes();
-    let mut names: Vec<String> = remotes.iter().map(|(name, _)| name.clone()).collect();
-    names.dedup();
-    names.retain(|name| {
-        let mut pushes = remotes.iter().filter(|it| it.0 == *name);
-        pushes.all(|it| is_ours(&it.1))
-            && git(&["remote", "get-url", name]).is_some_and(|url| is_ours(&url))
-    });
-    names
-}
-
 /// The output of git, if it succeeded.
 pub(super) fn git(args: &[&str]) -> Option<String> {
     let output = git_command().args(args).output().ok()?;

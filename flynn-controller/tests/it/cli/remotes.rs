@@ -3,7 +3,7 @@
 use crate::world::World;
 
 #[tokio::test]
-async fn only_the_git_remotes_of_the_named_app_are_removed_with_it() {
+async fn a_deletion_takes_no_remote_as_an_option_and_leaves_the_choice_of_the_app_as_it_was() {
     let mut world = World::with_hosts(0).await;
     let _controller = world.controller();
     let user = world.user().await;
@@ -14,12 +14,10 @@ async fn only_the_git_remotes_of_the_named_app_are_removed_with_it() {
     git("init -q").await;
     user.says("create shop").await;
     user.says("create -r staging trial").await;
-    git("remote add origin ssh://elsewhere/shop.git").await;
-    git("remote set-url --push origin /trial.git").await;
 
     // Heroku's `-r` chooses the app. It must not delete another one here.
     let refused = user.flynn("destroy -r staging -y").await;
     assert_eq!(refused.status.code(), Some(2), "{refused:?}");
     user.says("-a staging destroy -y").await;
-    assert_eq!(git("remote").await, "flynn\norigin\n");
+    assert_eq!(git("remote").await, "flynn\nstaging\n");
 }

@@ -73,7 +73,8 @@ fn all_at_once(goal: &Counts, old: &Counts, new: &Counts) -> Option<Step> {
 }
 
 fn one_down_one_up(goal: &Counts, old: &Counts, new: &Counts) -> Option<Step> {
-    for name in names(goal, old) {
+    // A type that is gone may have been renamed, and must not run beside its successor.
+    for name in gone(goal, old).chain(goal.keys()) {
         let (wanted, has_old, has_new) = (get(goal, name), get(old, name), get(new, name));
         let is_full = has_old + has_new >= wanted;
         if has_old > 0 && (is_full || has_new >= wanted) {
@@ -94,9 +95,9 @@ fn one_down_one_up(goal: &Counts, old: &Counts, new: &Counts) -> Option<Step> {
     None
 }
 
-/// `batch` new jobs come up, then as many old ones go, type by type.
+/// `batch` new jobs come up, then as many old ones go, type by type. Types that are gone stop last.
 fn in_batches(goal: &Counts, old: &Counts, new: &Counts, batch: u32) -> Option<Step> {
-    for name in names(goal, old) {
+    for name in goal.keys().chain(gone(goal, old)) {
         let (wanted, has_old, has_new) = (get(goal, name), get(old, name), get(new, name));
         // Old jobs that the new ones have replaced go first.
         let surplus = has_old.saturating_sub(wanted.saturating_sub(has_new));
@@ -118,11 +119,8 @@ fn in_batches(goal: &Counts, old: &Counts, new: &Counts, batch: u32) -> Option<S
     None
 }
 
-fn names<'a>(goal: &'a Counts, old: &'a Counts) -> impl Iterator<Item = &'a str> {
-    let mut names: Vec<&str> = goal.keys().chain(old.keys()).map(String::as_str).collect();
-    names.sort_unstable();
-    names.dedup();
-    names.into_iter()
+fn gone<'a>(goal: &'a Counts, old: &'a Counts) -> impl Iterator<Item = &'a String> {
+    old.keys().filter(|name| !goal.contains_key(*name))
 }
 
 fn get(counts: &Counts, name: &str) -> u32 {
@@ -143,4 +141,21 @@ pub(crate) fn merged(new: &Counts, goal: &Counts) -> Counts {
         *slot = (*slot).max(*count);
     }
     counts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_renamed_type_stops_first_or_last_whatever_its_name() {
+        let none = Counts::new();
+        for [old, goal] in [["a", "b"], ["b", "a"]].map(|it| it.map(|name| with(&none, name, 1))) {
+            assert_eq!(
+                one_down_one_up(&goal, &old, &none).unwrap().wait,
+                Wait::Down
+            );
+            assert_eq!(in_batches(&goal, &old, &none, 1).unwrap().wait, Wait::Up);
+        }
+    }
 }

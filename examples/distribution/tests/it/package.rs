@@ -1,10 +1,6 @@
 //! The Debian package, made of the binaries that all tests use and installed into a directory.
 
-use std::{
-    fs,
-    path::Path,
-    process::{Command, Stdio},
-};
+use std::{fs, path::Path, process::Command};
 
 use anyhow::{Result, ensure};
 use flynn_demo::testbed::bin_dir;
@@ -15,10 +11,10 @@ use crate::{
 };
 
 pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
-    Beside: a_package_is_installed_and_its_purge_spares_the_data_of_running_jobs,
+    Beside: a_package_is_installed_and_its_purge_keeps_the_data,
 };
 
-fn a_package_is_installed_and_its_purge_spares_the_data_of_running_jobs() -> Result<()> {
+fn a_package_is_installed_and_its_purge_keeps_the_data() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let built = Path::new(env!("CARGO_MANIFEST_DIR")).join("package/build");
     run(Command::new(built).arg(bin_dir()).arg(dir.path()))?;
@@ -79,22 +75,12 @@ fn a_package_is_installed_and_its_purge_spares_the_data_of_running_jobs() -> Res
     ensure!(restarted == "ssh", "needrestart restarts {restarted}");
 
     let data = root.join("var/lib/flynn");
-    fs::create_dir_all(data.join("run/job"))?;
-    // It stands for a job's shim, and ends with its standard input.
-    let mut shim = Command::new("sh")
-        .args(["-c", "read end"])
-        .arg(data.join("run/job"))
-        .stdin(Stdio::piped())
-        .spawn()?;
+    fs::create_dir_all(data.join("volumes"))?;
     dpkg(&["--remove", "flynn"])?;
     ensure!(needrestart.exists(), "flynn.conf is no conffile");
-    says(&dpkg(&["--purge", "flynn"])?, &["jobs still run"])?;
-    ensure!(data.exists(), "the data of a job that runs was deleted");
-    drop(shim.stdin.take());
-    shim.wait()?;
-    dpkg(&["--install", &package])?;
-    dpkg(&["--purge", "flynn"])?;
-    ensure!(!data.exists(), "the purge left data");
+    let remedy = format!("`rm -rf {}`", data.display());
+    says(&dpkg(&["--purge", "flynn"])?, &[&remedy])?;
+    ensure!(data.join("volumes").exists(), "the purge deleted data");
     Ok(())
 }
 

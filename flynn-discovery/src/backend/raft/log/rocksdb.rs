@@ -8,9 +8,9 @@
 //! linker puts RocksDB into every program of a build, where its initialisers take 3 ms at each start.
 
 use std::{
-    fs::{self, File, OpenOptions},
+    fs::{self, File, OpenOptions, Permissions},
     io::{self, Read},
-    os::unix::fs::FileExt,
+    os::unix::fs::{FileExt, PermissionsExt},
     path::{Path, PathBuf},
 };
 
@@ -45,7 +45,7 @@ struct Open {
 }
 
 impl RocksLog {
-    /// A store in `dir`, which is made if it does not exist. Nothing is opened yet.
+    /// A store in `dir`, which is made if it does not exist, and gets the mode 0700. Nothing is opened yet.
     #[inline]
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         Self {
@@ -177,6 +177,11 @@ impl LogStore for RocksLog {
     fn recover(&mut self) -> Result<Recovered, LogError> {
         self.open = None;
         fs::create_dir_all(&self.dir).map_err(|e| self.io(e))?;
+        // RocksDB lets everybody read its files. Only a warning: the directory may be another user's, who shares it with us.
+        if let Err(error) = fs::set_permissions(&self.dir, Permissions::from_mode(0o700)) {
+            let dir = self.place();
+            tracing::warn!(%dir, %error, "other users may be able to read the store: give its directory to this user");
+        }
         let database = self.dir.join(DATABASE);
         let is_new = !database.join("CURRENT").exists();
         let mark = Highwater::path(&self.dir);
@@ -401,6 +406,15 @@ mod tests {
             .find(|line| line.starts_with("Cumulative WAL:"));
         let (_, syncs) = line.unwrap().split_once("writes, ").unwrap();
         syncs.split_once(" syncs").unwrap().0.parse().unwrap()
+    }
+
+    #[test]
+    fn a_directory_that_was_open_to_other_users_is_closed() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
+        RocksLog::new(dir.path()).recover().unwrap();
+        let mode = fs::metadata(dir.path()).unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o700);
     }
 
     #[test]

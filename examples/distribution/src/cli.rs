@@ -405,6 +405,9 @@ async fn join(
     // Before the token is used.
     settings::ensure_free(data_dir)?;
     settings::ensure_private(host.runtime(), data_dir)?;
+    if data_dir.exists() {
+        settings::close(data_dir)?;
+    }
     let addr = addr.map_or_else(|| own_addr(via), Ok)?;
     check_is_own(addr)?;
     if let Some(network) = host.network {

@@ -143,6 +143,12 @@ impl Home {
             "another daemon runs with the data directory {}: stop it first, or give this one a directory of its own",
             data_dir.display()
         );
+        // Such jobs run as other users and need a way through the directory, so the host closes its entries instead.
+        let jobs_pass =
+            settings.runtime == Runtime::Process && rustix::process::geteuid().is_root();
+        if !jobs_pass && let Err(why) = settings::close(&data_dir) {
+            tracing::warn!("{why:#}");
+        }
         // Before anything is started, so that a port in use is told at once.
         let discovery = listen(settings.addr, DISCOVERY_PORT, "discovery API").await?;
         let api = listen(settings.addr, HOST_PORT, "host API").await?;
@@ -586,6 +592,27 @@ mod tests {
             let answer = router.oneshot(request).await.unwrap();
             assert_eq!(answer.status().as_u16(), status);
         }
+    }
+
+    #[tokio::test]
+    async fn a_daemon_closes_its_directory_to_other_users() {
+        use std::{fs, os::unix::fs::PermissionsExt as _};
+        let dir = tempfile::tempdir().unwrap();
+        let settings = Settings {
+            addr: IpAddr::from([127, 254, 254, 20]),
+            ..Settings::of_test()
+        };
+        let identity = Identity {
+            role: Identity::HOST.to_owned(),
+            host: settings.id.to_string(),
+            admission: 1,
+        };
+        let own = Authority::generate().issue(&identity).unwrap();
+        settings.create(dir.path(), &own, None, None).unwrap();
+        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
+        Home::open(dir.path(), dir.path()).await.unwrap();
+        let mode = fs::metadata(dir.path()).unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o700);
     }
 
     #[tokio::test]

@@ -5,7 +5,7 @@ use std::{
     fs,
     io::Write as _,
     net::{IpAddr, SocketAddr, TcpStream},
-    os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
+    os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
     str::FromStr,
     time::Duration,
@@ -211,6 +211,7 @@ impl Settings {
         make(data_dir)?;
         ensure_free(data_dir)?;
         ensure_private(self.runtime, data_dir)?;
+        close(data_dir)?;
         let operator =
             authority.map(|authority| authority.issue(&operator(certificate.identity())));
         let operator = operator.transpose()?;
@@ -290,6 +291,16 @@ fn make(data_dir: &Path) -> Result<()> {
     let mut private = fs::DirBuilder::new();
     let made = private.recursive(true).mode(0o700).create(data_dir);
     made.with_context(|| format!("{} cannot be made", data_dir.display()))
+}
+
+/// Closes `data_dir` to other users. It may have been there before the host, as a mounted disk with mode 0755.
+pub(crate) fn close(data_dir: &Path) -> Result<()> {
+    fs::set_permissions(data_dir, fs::Permissions::from_mode(0o700)).with_context(|| {
+        format!(
+            "{} cannot be closed to other users: give it to the user of the daemon",
+            data_dir.display()
+        )
+    })
 }
 
 /// Fails if jobs could read the keys in `data_dir`.
@@ -530,7 +541,6 @@ mod tests {
 
     #[test]
     fn settings_survive_the_way_to_disk_and_secrets_are_private() {
-        use std::os::unix::fs::PermissionsExt as _;
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("data");
         let authority = Authority::generate();
@@ -552,6 +562,16 @@ mod tests {
             let mode = fs::metadata(data.join(secret)).unwrap().permissions();
             assert_eq!(mode.mode() & 0o777, 0o600);
         }
+    }
+
+    #[test]
+    fn a_directory_that_was_there_before_is_closed_to_other_users() {
+        let (dir, settings) = (tempfile::tempdir().unwrap(), Settings::of_test());
+        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
+        let own = certificate(&Authority::generate());
+        settings.create(dir.path(), &own, None, None).unwrap();
+        let mode = fs::metadata(dir.path()).unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o700);
     }
 
     #[test]

@@ -9,6 +9,8 @@ packages: [curl]
 runcmd:
   - |
     set -eu
+    # cloud-init sets no HOME, which `flynn-host bootstrap` needs if you add it here.
+    export HOME=/root
     curl -fsSLo /tmp/flynn.deb https://packages.example.test/flynn_0.2.0_amd64.deb
     apt-get install -y /tmp/flynn.deb
     flynn-host init --addr "$(hostname -I | cut -d ' ' -f 1)"

@@ -85,6 +85,8 @@ Resources:
               curl -fsS -X PUT -H 'Content-Type:' '${Founded}' \
                   -d "{\"Status\": \"SUCCESS\", \"Reason\": \"founded\", \"UniqueId\": \"$server\", \"Data\": \"$join\"}"
           done
+          # cloud-init sets no HOME, and the admin key is saved there.
+          export HOME=/root
           flynn-host bootstrap -n 3 --timeout 900 --domain '${Domain}'
   Founded:
     Type: AWS::CloudFormation::WaitConditionHandle

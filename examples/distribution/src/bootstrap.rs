@@ -125,6 +125,11 @@ pub async fn run(operator: Operator, settings: &Settings, options: Options) -> R
         None => MANIFEST.to_owned(),
     };
     let steps = Step::parse_all(&text)?;
+    let has_users = steps.iter().any(|step| step.id() == USERS_KEY);
+    // Before the key is made: it cannot be read again.
+    if has_users && !options.no_config {
+        Config::path()?;
+    }
     let mut bootstrap = Bootstrap::start(
         Arc::clone(operator.backend()),
         Arc::clone(operator.cluster()) as _,
@@ -134,7 +139,6 @@ pub async fn run(operator: Operator, settings: &Settings, options: Options) -> R
         Duration::from_secs(options.timeout),
     );
     let (name, chosen) = (&options.cluster_name, choices(&options));
-    let has_users = steps.iter().any(|step| step.id() == USERS_KEY);
     if options.new_key {
         bootstrap.revoke_keys(&steps).await?;
         note("The old keys are revoked. If a step fails, type this again: pushes fail until then.");

@@ -20,6 +20,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use flynn_appliance::Archive;
 use flynn_controller::{
     bootstrap::{Bootstrap, Step},
+    cli::config::Config,
     model::{App, Volume},
     reconcile::reconcile,
 };
@@ -85,6 +86,8 @@ pub async fn restore(
     format: Format,
 ) -> Result<()> {
     let started = Instant::now();
+    // The new admin key goes there at the end, when the restore cannot be repeated any more.
+    Config::path()?;
     let path = &options.file;
     let file: Box<dyn io::Read + Send> = if path.as_os_str() == "-" {
         Box::new(io::stdin())

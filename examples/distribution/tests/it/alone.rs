@@ -236,6 +236,9 @@ fn a_bootstrap_can_be_repeated() -> Result<()> {
         cluster.flynn_json(&["apps"])? == apps,
         "the second bootstrap changed the apps"
     );
+    let mut homeless = cluster.flynn_host(0, &["bootstrap", "--domain", "x.localhost"]);
+    homeless.env_remove("HOME").env_remove("FLYNNRC");
+    refused(&homeless.output()?, &["HOME is not set"])?;
     let two = ["bootstrap", "--min-hosts", "2", "--domain", "x.localhost"];
     refused(
         &cluster.flynn_host(0, &two).output()?,

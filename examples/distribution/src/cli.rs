@@ -526,9 +526,10 @@ fn limits_ports(release: &str) -> bool {
     version >= vec![6, 7]
 }
 
-/// The command that starts a host's daemon: the package has a unit for the usual directory.
+/// The command that starts a host's daemon: the package and the tarball have a unit for the usual directory.
 fn start_command(data_dir: &Path) -> String {
-    let has_unit = Path::new("/usr/lib/systemd/system/flynn-host.service").exists();
+    let unit = |prefix| Path::new(prefix).join("lib/systemd/system/flynn-host.service");
+    let has_unit = unit("/usr").exists() || unit("/usr/local").exists();
     match has_unit && data_dir == Path::new("/var/lib/flynn") {
         true => "systemctl enable --now flynn-host".to_owned(),
         false => format!("flynn-host daemon --data-dir {}", data_dir.display()),

@@ -195,6 +195,9 @@ async fn restore_all(
     }
     let not_up = "all is restored, but not everything runs";
     settle(operator, limit).await.context(not_up)?;
+    for why in running::without_hosts(&*operator.state().await?) {
+        note(&why);
+    }
     platform.step(jobs).await.context(not_up)?;
     all_run(operator, down, &summary.lacking_volumes, limit)
         .await

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use anyhow::{Result, ensure};
 use flynn_controller::reconcile::META_APP_NAME;
 use flynn_sched::{
-    ClusterState, Group, GroupId, GroupKind, JobStatus, Phase,
+    ClusterState, Constraint, Group, GroupId, GroupKind, JobStatus, Phase,
     placement::{Need, Obstacle, obstacle},
+    spec::Partition,
 };
 
 /// The groups that lack jobs, or have one that is crashing.
@@ -26,6 +27,31 @@ pub(super) fn check(state: &ClusterState, down: &BTreeSet<GroupId>) -> Result<()
     let missing = missing.collect::<Vec<_>>().join("; ");
     ensure!(missing.is_empty(), "{missing}");
     Ok(())
+}
+
+/// A note for each of the platform's groups for all hosts whose tags match no host. [`check`] does not wait for those.
+pub(super) fn without_hosts(state: &ClusterState) -> Vec<String> {
+    let mut notes = Vec::new();
+    for group in state.groups() {
+        let mut tags = Vec::new();
+        for constraint in &group.spec.constraints {
+            if let Constraint::Tag { key, value } = constraint {
+                tags.push(format!("{key}={value}"));
+            }
+        }
+        if group.spec.partition == Partition::System
+            && matches!(group.kind, GroupKind::Omni { per_host: 1.. })
+            && !tags.is_empty()
+            && !matches_a_host(state, group)
+        {
+            notes.push(format!(
+                "{} runs nowhere, because it needs a server with the tags {}: add them to `tags` in a server's host.toml, and restart its daemon.",
+                name(group),
+                tags.join(", ")
+            ));
+        }
+    }
+    notes
 }
 
 /// The name of a group's app, or else its own.
@@ -78,8 +104,12 @@ mod tests {
 
     /// A cell without hosts, with the group `shop`.
     async fn cell_with(kind: GroupKind) -> Arc<ClusterState> {
+        cell_with_spec(kind, JobSpec::default()).await
+    }
+
+    async fn cell_with_spec(kind: GroupKind, spec: JobSpec) -> Arc<ClusterState> {
         let cell = DiscoveryCluster::new(Arc::new(MemoryBackend::new()));
-        let group = Group::new(GroupId::parse("shop").unwrap(), kind, JobSpec::default());
+        let group = Group::new(GroupId::parse("shop").unwrap(), kind, spec);
         let put = Transaction::default().with(Change::PutGroup(Arc::new(group)));
         cell.commit(put).await.unwrap();
         cell.snapshot().await.unwrap()
@@ -98,6 +128,20 @@ mod tests {
         let state = cell_with(GroupKind::Omni { per_host: 1 }).await;
         assert_eq!(state.groups().count(), 1);
         check(&state, &BTreeSet::new()).unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_part_of_the_platform_that_matches_no_host_is_named_with_its_tags() {
+        let (key, value) = ("edge".to_owned(), "yes".to_owned());
+        let spec = JobSpec {
+            partition: Partition::System,
+            constraints: vec![Constraint::Tag { key, value }],
+            ..JobSpec::default()
+        };
+        let state = cell_with_spec(GroupKind::Omni { per_host: 1 }, spec).await;
+        let notes = without_hosts(&state).concat();
+        assert!(notes.starts_with("shop runs nowhere"), "{notes}");
+        assert!(notes.contains("edge=yes"), "{notes}");
     }
 
     #[test]

@@ -181,7 +181,7 @@ fn misplaced_app<'a>(args: &[&'a str]) -> Option<&'a str> {
 }
 
 /// Commands of other platforms, and ours that do the same.
-const ALIASES: [(&str, &str); 29] = [
+const ALIASES: [(&str, &str); 28] = [
     ("addons", "resource"),
     ("apps:create", "create"),
     ("apps:destroy", "delete"),
@@ -197,7 +197,6 @@ const ALIASES: [(&str, &str); 29] = [
     ("domains:remove", "route remove"),
     ("drains:add", "drain add"),
     ("drains:remove", "drain remove"),
-    ("git:remote", "remote add"),
     ("keys:add", "key add"),
     ("keys:remove", "key remove"),
     ("pg:info", "pg info"),
@@ -214,10 +213,11 @@ const ALIASES: [(&str, &str); 29] = [
 ];
 
 /// Commands of other platforms, and ours for the same purpose, which want other arguments.
-const SIMILAR: [(&str, &str); 16] = [
+const SIMILAR: [(&str, &str); 17] = [
     ("addons:create", "resource add postgres"),
     ("certs", "route update DOMAIN --auto-tls"),
     ("enter", "exec web.1"),
+    ("git:remote", "-a APP remote add"),
     ("launch", "create"),
     ("members", "user"),
     ("machine", "ps"),

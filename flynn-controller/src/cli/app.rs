@@ -10,7 +10,7 @@ use futures::TryStreamExt as _;
 use super::{
     args::RemoteCommand,
     config::Cluster,
-    context::{Context, git, git_remotes},
+    context::{Context, git, git_remotes, visible_app},
     output::{ago, note},
 };
 use crate::{
@@ -28,13 +28,14 @@ pub(super) async fn create(
     yes: bool,
 ) -> Result<()> {
     let cluster = context.cluster()?;
+    let client = context.client()?;
     let in_repository = git(&["rev-parse", "--git-dir"]).is_some();
     // Asked before anything is created, so that a no leaves nothing behind.
     if in_repository && !remote.is_empty() {
+        check_remote_name(&client, remote, name.as_deref()).await?;
         let url = name.as_ref().map(|name| cluster.git_remote(name));
         may_replace(context, remote, &url.unwrap_or_default(), yes)?;
     }
-    let client = context.client()?;
     let name = name.unwrap_or_default();
     let app = match client
         .create_app(&App {
@@ -309,10 +310,25 @@ async fn deleted(client: &Client, app: &App) -> Result<AppDeletion> {
 
 pub(super) async fn remote(context: &Context, command: &RemoteCommand) -> Result<()> {
     let RemoteCommand::Add { remote, yes } = command;
-    let (_, app) = context.on_app().await?;
+    let (client, app) = context.on_app().await?;
     let cluster = context.cluster()?;
+    check_remote_name(&client, remote, Some(app.name.as_str())).await?;
     may_replace(context, remote, &cluster.git_remote(&app.name), *yes)?;
     set_remote(cluster, &app.name, remote)
+}
+
+/// Fails if a git remote for `app` would have the name of another app: `-a` prefers the remote.
+async fn check_remote_name(client: &Client, remote: &str, app: Option<&str>) -> Result<()> {
+    // An app that is called `flynn` must not keep all others from the default name.
+    if remote == "flynn" {
+        return Ok(());
+    }
+    let other = visible_app(client, remote).await?;
+    ensure!(
+        other.is_none_or(|it| app == Some(it.name.as_str())),
+        "{remote} is the name of another app, and `-a {remote}` would no longer mean that app: choose another name for the git remote, or add one for that app with `flynn -a {remote} remote add {remote}`"
+    );
+    Ok(())
 }
 
 /// May we let this git remote lead to `new`?

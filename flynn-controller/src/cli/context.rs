@@ -261,6 +261,12 @@ pub(super) fn behind_routers(
     }
 }
 
+/// The app that has this name or had it first, if the user can see it.
+pub(super) async fn visible_app(client: &Client, name: &str) -> Result<Option<App>> {
+    let mut apps = client.apps().await?.into_iter();
+    Ok(apps.find(|app| app.name == name || app.first_name() == name))
+}
+
 /// Which app may have been meant.
 async fn similar(client: &Client, name: &str) -> Option<String> {
     /// So many letters may be wrong, missing or in the other order.

@@ -1,6 +1,16 @@
-//! What the deletion of an app does with git remotes.
+//! Git remotes, and commands that could reach another app than the one meant.
 
+use super::User;
 use crate::world::World;
+
+/// Somebody in a repository whose only remote, `live_eu`, leads to `shop`. There is an app `shop-staging`, too.
+async fn in_shop(world: &mut World) -> User {
+    let user = world.user().await;
+    user.says("create shop-staging").await;
+    user.command("git").arg("init").output().await.unwrap();
+    user.says("create -r live_eu shop").await;
+    user
+}
 
 #[tokio::test]
 async fn a_deletion_takes_no_remote_as_an_option_and_leaves_the_choice_of_the_app_as_it_was() {
@@ -20,4 +30,20 @@ async fn a_deletion_takes_no_remote_as_an_option_and_leaves_the_choice_of_the_ap
     assert_eq!(refused.status.code(), Some(2), "{refused:?}");
     user.says("-a staging destroy -y").await;
     assert_eq!(git("remote").await, "flynn\nstaging\n");
+}
+
+#[tokio::test]
+async fn a_remote_does_not_get_the_name_of_another_app() {
+    let mut world = World::with_hosts(0).await;
+    let user = in_shop(&mut world).await;
+    for (args, part) in [
+        ("git:remote shop-staging", "`flynn -a APP remote add`"),
+        ("remote add shop-staging", "name of another app"),
+        ("create -r shop-staging blog", "name of another app"),
+        ("remote add shop", "Added the git remote"),
+    ] {
+        let told = user.is_told(args).await;
+        assert!(told.contains(part), "{args}: {told}");
+    }
+    assert!(world.platform.app("blog").await.is_err());
 }

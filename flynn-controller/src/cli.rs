@@ -52,7 +52,7 @@ use futures::TryFutureExt as _;
 pub use self::context::client;
 use self::{
     args::{Cli, Command},
-    context::Context,
+    context::{Context, git_remotes},
     output::Format,
 };
 
@@ -155,6 +155,13 @@ fn misplaced_option(typed: &[OsString], mut matches: &ArgMatches) -> Option<Stri
     if let Some(app) = misplaced_app(&args).filter(|_| !is_typed("app")) {
         return Some(format!("-a {app} {consequence}: type `flynn -a {app} …`"));
     }
+    if !is_typed("app")
+        && let Some((option, remote)) = misplaced_remote(&args)
+    {
+        return Some(format!(
+            "{option} {remote} {consequence}: type `flynn -a {remote} …`"
+        ));
+    }
     let names = args.iter().filter(|_| is_cron);
     let mut names = names.filter_map(|arg| arg.strip_prefix("--")?.split('=').next());
     let name = names.find(|name| ["name", "zone", "overlap"].contains(name) && !is_typed(name))?;
@@ -178,6 +185,16 @@ fn misplaced_app<'a>(args: &[&'a str]) -> Option<&'a str> {
         !app.starts_with('-') && app.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
     };
     short.chain(long).find(is_name)
+}
+
+/// An option with which Heroku chooses the app, and its value, if that is the name of a git remote.
+fn misplaced_remote<'a>(args: &[&'a str]) -> Option<(&'a str, &'a str)> {
+    let apart = args.windows(2).map(|pair| (pair[0], pair[1]));
+    let joined = args.iter().copied().filter_map(|arg| arg.split_once('='));
+    apart.chain(joined).find(|&(option, value)| {
+        matches!(option, "-a" | "--app" | "-r" | "--remote")
+            && git_remotes().iter().any(|(name, _)| name == value)
+    })
 }
 
 /// Commands of other platforms, and ours that do the same.

@@ -47,3 +47,25 @@ async fn a_remote_does_not_get_the_name_of_another_app() {
     }
     assert!(world.platform.app("blog").await.is_err());
 }
+
+#[tokio::test]
+async fn a_remote_that_is_named_after_a_command_to_run_is_not_taken_for_its_argument() {
+    let mut world = World::with_hosts(0).await;
+    let user = in_shop(&mut world).await;
+    for (args, is_refused) in [
+        ("run ./reset -r live_eu", true),
+        ("run ./reset --remote=live_eu", true),
+        ("run ./reset --app live_eu --force", true),
+        ("run ./reset -a live_eu", true),
+        ("run rm -r tmp", false),
+        ("run -- ./reset -r live_eu", false),
+        ("-a shop run ./reset -r live_eu", false),
+    ] {
+        let told = user.is_told(args).await;
+        assert_eq!(
+            told.contains("would be an argument"),
+            is_refused,
+            "{args}: {told}"
+        );
+    }
+}

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use super::{
     args::env::EnvCommand,
-    context::{Context, about, release},
+    context::{Context, about, git_remotes, release, visible_app},
     deployment::deploy_change,
     output::note,
     release::process_of,
@@ -95,6 +95,16 @@ pub(super) async fn run(
             Ok(())
         }
         Some(EnvCommand::Unset { names }) => {
+            // Dokku takes the app before the names.
+            if let [first, _, ..] = names.as_slice()
+                && !read(context, process_type).await?.contains_key(first)
+            {
+                let app = visible_app(&context.client()?, first).await?;
+                ensure!(
+                    app.is_none() && git_remotes().iter().all(|(name, _)| name != first),
+                    "{first} is an app or a git remote, not a variable, so nothing was changed: name the app with `-a {first}`"
+                );
+            }
             deploy_change(context, |release| {
                 let env = env_of(release, process_type)?;
                 for name in names.iter().filter(|name| env.remove(*name).is_none()) {

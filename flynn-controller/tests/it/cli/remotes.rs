@@ -69,3 +69,17 @@ async fn a_remote_that_is_named_after_a_command_to_run_is_not_taken_for_its_argu
         );
     }
 }
+
+#[tokio::test]
+async fn an_app_before_the_variables_to_unset_is_refused() {
+    let mut world = World::with_hosts(0).await;
+    let user = in_shop(&mut world).await;
+    user.says("env set KEY=1").await;
+    for app in ["shop-staging", "live_eu"] {
+        let told = user.is_told(&format!("config:unset {app} KEY")).await;
+        assert!(told.contains(&format!("`-a {app}`")), "{told}");
+    }
+    assert!(user.says("env").await.contains("KEY=1"));
+    user.says("env unset OTHER KEY").await;
+    assert!(!user.says("env").await.contains("KEY=1"));
+}

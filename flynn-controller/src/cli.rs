@@ -83,13 +83,20 @@ fn with_hint(error: anyhow::Error) -> anyhow::Error {
 /// Reads the command line, also where it names a command as another platform does.
 fn parse(mut args: Vec<OsString>) -> Cli {
     let mut error = match Cli::command().try_get_matches_from(&args) {
-        Ok(matches) => match misplaced_option(&args, &matches) {
-            None => return Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()),
-            Some(why) => {
-                let why = format!("{why}, or put `--` before that command\n");
-                clap::Error::raw(ErrorKind::ArgumentConflict, why)
-            }
-        },
+        Ok(matches) => {
+            let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+            let why = if let Some(why) = misplaced_option(&args, &matches) {
+                format!("{why}, or put `--` before that command\n")
+            } else if matches.value_source("app") == Some(ValueSource::CommandLine)
+                && let Command::People(command) = &cli.command
+                && let Some(why) = people::conflict_with_app(command)
+            {
+                format!("{why}\n")
+            } else {
+                return cli;
+            };
+            clap::Error::raw(ErrorKind::ArgumentConflict, why)
+        }
         Err(error) => error,
     };
     if let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidSubcommand) {

@@ -4,7 +4,9 @@ use anyhow::{Result, bail};
 use flynn_discovery::http::ClientError;
 
 use super::{
-    args::people::{GrantArgs, PeopleCommand, PlaceArgs, RoleArg, TeamCommand, UserCommand},
+    args::people::{
+        GrantArgs, PeopleCommand, PlaceArgs, RoleArg, TeamCommand, TokenCommand, UserCommand,
+    },
     audit,
     config::Cluster,
     context::{Context, about},
@@ -27,6 +29,36 @@ pub(super) async fn run(context: &Context, command: PeopleCommand) -> Result<()>
         PeopleCommand::Token { account, command } => login::token(context, account, command).await,
         PeopleCommand::Audit(args) => audit::run(context, args).await,
     }
+}
+
+/// Says why `-a` must not be typed with this command, if the command reaches further than one app.
+pub(super) fn conflict_with_app(command: &PeopleCommand) -> Option<&'static str> {
+    const TEAM: &str = "--team covers all apps of the team, and -a only one: leave one of them out";
+    let place = match command {
+        PeopleCommand::Token {
+            command: Some(TokenCommand::Create { team: Some(_), .. }),
+            ..
+        } => return Some(TEAM),
+        PeopleCommand::User {
+            command: Some(command),
+        } => match command {
+            UserCommand::Remove { .. } => {
+                return Some(
+                    "`user remove` removes the whole account, whatever -a names: leave -a out, or take away one role with `flynn user revoke NAME -a APP`",
+                );
+            }
+            UserCommand::Invite(args)
+            | UserCommand::AddService(args)
+            | UserCommand::Grant { args, .. } => &args.place,
+            UserCommand::Revoke { place, .. } => place,
+            UserCommand::List | UserCommand::Reset { .. } => return None,
+        },
+        _ => return None,
+    };
+    if place.everywhere {
+        return Some("--everywhere covers all apps, and -a only one: leave one of them out");
+    }
+    place.team.is_some().then_some(TEAM)
 }
 
 async fn user(context: &Context, command: Option<UserCommand>) -> Result<()> {

@@ -1,6 +1,6 @@
 //! Git remotes, and commands that could reach another app than the one meant.
 
-use super::User;
+use super::{FLYNN, User};
 use crate::world::World;
 
 /// Somebody in a repository whose only remote, `live_eu`, leads to `shop`. There is an app `shop-staging`, too.
@@ -82,4 +82,26 @@ async fn an_app_before_the_variables_to_unset_is_refused() {
     assert!(user.says("env").await.contains("KEY=1"));
     user.says("env unset OTHER KEY").await;
     assert!(!user.says("env").await.contains("KEY=1"));
+}
+
+#[tokio::test]
+async fn a_typed_app_is_refused_where_a_command_reaches_further() {
+    let mut world = World::with_hosts(0).await;
+    let user = world.user().await;
+    for (args, part) in [
+        ("access remove bob -y -a shop", "flynn user revoke"),
+        ("user grant bob admin -a shop --team acme", "--team covers"),
+        (
+            "-a shop user invite bob admin --everywhere",
+            "--everywhere covers",
+        ),
+        ("token create ci -a shop --team acme", "--team covers"),
+    ] {
+        let told = user.is_told(args).await;
+        assert!(told.contains(part), "{args}: {told}");
+    }
+    let mut command = user.command(FLYNN);
+    command.args(["user", "invite", "bob", "viewer", "--everywhere"]);
+    let output = command.env("FLYNN_APP", "shop").output().await.unwrap();
+    assert!(output.status.success(), "{output:?}");
 }

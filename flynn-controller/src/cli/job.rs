@@ -112,11 +112,6 @@ pub(super) fn time_of(text: &str) -> Result<Time> {
 }
 
 pub(super) async fn run(context: &Context, args: RunArgs) -> Result<ExitCode> {
-    if let Some(option) = args.command.first().filter(|it| it.starts_with('-')) {
-        bail!(
-            "run has no option {option}: `flynn run --help` lists its options, and `flynn run env NAME=VALUE COMMAND` sets a variable"
-        );
-    }
     let (client, app) = context.on_app().await?;
     let release = release(&client, &app, args.release.as_deref()).await?;
     let job = NewJob {

@@ -18,7 +18,8 @@ use uuid::Uuid;
 
 use super::{
     args::database::{
-        DatabaseCommand, DumpFile, MongodbCommand, MysqlCommand, PgCommand, RedisCommand, Which,
+        DatabaseCommand, DumpFile, MongodbCommand, MysqlCommand, PgCommand, RedisCommand,
+        RestoreArgs, Which,
     },
     context::{Context, release},
     explain::unused_database,
@@ -191,8 +192,10 @@ impl Client<'_> {
         match command {
             MysqlCommand::Console(it) => self.run(MARIADB, it.args).await,
             MysqlCommand::Dump(to) => dump_to(to, self.run(MARIADB_DUMP, Vec::new())).await,
-            MysqlCommand::Restore { at: Some(at), .. } => self.rewind("mysql", &at).await,
-            MysqlCommand::Restore { from, .. } => {
+            MysqlCommand::Restore(RestoreArgs { at: Some(at), .. }) => {
+                self.rewind("mysql", &at).await
+            }
+            MysqlCommand::Restore(RestoreArgs { from, .. }) => {
                 read_from(from)?;
                 let input = File::from(io::stdin().as_fd().try_clone_to_owned()?);
                 ensure!(
@@ -221,8 +224,10 @@ impl Client<'_> {
         match command {
             MongodbCommand::Mongo(it) => self.run(MONGOSH, it.args).await,
             MongodbCommand::Dump(to) => dump_to(to, tool(MONGODUMP)).await,
-            MongodbCommand::Restore { at: Some(at), .. } => self.rewind("mongodb", &at).await,
-            MongodbCommand::Restore { from, .. } => {
+            MongodbCommand::Restore(RestoreArgs { at: Some(at), .. }) => {
+                self.rewind("mongodb", &at).await
+            }
+            MongodbCommand::Restore(RestoreArgs { from, .. }) => {
                 read_from(from)?;
                 tool(MONGORESTORE).await
             }

@@ -186,16 +186,7 @@ pub(crate) enum MysqlCommand {
     /// Save the database in a file here.
     Dump(DumpFile),
     /// Restore the database from a file, or from a backup.
-    Restore {
-        #[command(flatten)]
-        from: DumpFile,
-        /// Restore the last backup before this time, in UTC, such as '2026-12-24 10:00'.
-        #[arg(long, value_name = "TIME", conflicts_with = "file")]
-        at: Option<String>,
-        /// Accepted as by other commands that replace data; a restore does not ask.
-        #[arg(short, long, hide = true)]
-        yes: bool,
-    },
+    Restore(RestoreArgs),
 }
 
 /// `flynn mongodb …`
@@ -207,16 +198,7 @@ pub(crate) enum MongodbCommand {
     /// Save the database in a file here.
     Dump(DumpFile),
     /// Restore the database from a file, or from a backup.
-    Restore {
-        #[command(flatten)]
-        from: DumpFile,
-        /// Restore the last backup before this time, in UTC, such as '2026-12-24 10:00'.
-        #[arg(long, value_name = "TIME", conflicts_with = "file")]
-        at: Option<String>,
-        /// Accepted as by other commands that replace data; a restore does not ask.
-        #[arg(short, long, hide = true)]
-        yes: bool,
-    },
+    Restore(RestoreArgs),
 }
 
 /// `flynn redis …`
@@ -246,6 +228,19 @@ pub(crate) struct ClientArgs {
     // Takes the place of the global option here, so that `-c` goes to the client.
     #[arg(long, value_name = "CLUSTER")]
     cluster: Option<String>,
+}
+
+/// The file or the backup to restore.
+#[derive(Debug, Args)]
+pub(crate) struct RestoreArgs {
+    #[command(flatten)]
+    pub(crate) from: DumpFile,
+    /// Restore the last backup before this time, in UTC, such as '2026-12-24 10:00'.
+    #[arg(long, value_name = "TIME", conflicts_with = "file")]
+    pub(crate) at: Option<String>,
+    /// Accepted as by other commands that replace data; a restore does not ask.
+    #[arg(short, long, hide = true)]
+    yes: bool,
 }
 
 /// Where a saved database is.

@@ -295,6 +295,17 @@ fn make(data_dir: &Path) -> Result<()> {
 
 /// Closes `data_dir` to other users. It may have been there before the host, as a mounted disk with mode 0755.
 pub(crate) fn close(data_dir: &Path) -> Result<()> {
+    // Closing `/tmp` or `/var/lib` would break the machine.
+    let real = fs::canonicalize(data_dir)?;
+    let is_sticky = real.metadata()?.permissions().mode() & 0o1000 != 0;
+    let is_shared = ["/var/lib/", "/home/", "/usr/local/"]
+        .iter()
+        .any(|it| Path::new(it).starts_with(&real));
+    ensure!(
+        !is_sticky && !is_shared,
+        "other users and programs need {}, so it cannot be closed to them: name a directory of its own, such as /var/lib/flynn",
+        data_dir.display()
+    );
     fs::set_permissions(data_dir, fs::Permissions::from_mode(0o700)).with_context(|| {
         format!(
             "{} cannot be closed to other users: give it to the user of the daemon",
@@ -562,6 +573,13 @@ mod tests {
             let mode = fs::metadata(data.join(secret)).unwrap().permissions();
             assert_eq!(mode.mode() & 0o777, 0o600);
         }
+    }
+
+    #[test]
+    fn a_directory_like_tmp_is_not_closed() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o1777)).unwrap();
+        close(dir.path()).unwrap_err();
     }
 
     #[test]

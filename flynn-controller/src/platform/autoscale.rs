@@ -24,6 +24,16 @@ const MAX_POLICIES: usize = 100;
 #[derive(Debug, Default)]
 pub(crate) struct Scalers(BTreeMap<(String, String), Scaler>);
 
+impl Scalers {
+    /// Forgets the load of an app, and begins its cooldown anew. More jobs are still wanted at once.
+    fn restart(&mut self, app: &App, now_ms: u64) {
+        for name in app.autoscale.keys() {
+            let key = (app.id.clone(), name.clone());
+            self.0.insert(key, Scaler::new(now_ms));
+        }
+    }
+}
+
 impl Platform {
     /// Lets the count of a process type follow its load.
     pub async fn put_autoscale(
@@ -99,6 +109,14 @@ impl Platform {
         self.measure(state, &mut jobs).await;
         scalers.0.retain(|(app, _), _| ids.contains(&**app));
         for app in apps {
+            // During a deployment, the jobs of the current release have only a part of the load.
+            if catalog
+                .open_deployments()
+                .any(|it| it.deployment.app == app.id)
+            {
+                scalers.restart(app, Time::now().as_millis());
+                continue;
+            }
             let Some(release) = app.release.as_ref().and_then(|id| catalog.releases.get(id)) else {
                 continue;
             };
@@ -211,4 +229,29 @@ pub(super) fn check_bounds(app: &App, present: &Counts, wanted: &Counts) -> Resu
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn after_a_deployment_an_app_grows_at_once_and_shrinks_after_a_whole_cooldown() {
+        const HOUR: u64 = 3_600_000;
+        let policy = Autoscale {
+            min: 1,
+            max: 10,
+            cpu: 50,
+            cooldown_seconds: None,
+        };
+        let mut app = App::named("shop");
+        app.autoscale.insert("web".to_owned(), policy);
+        let key = (app.id.clone(), "web".to_owned());
+        let mut scalers = Scalers(BTreeMap::from([(key.clone(), Scaler::new(0))]));
+        scalers.restart(&app, HOUR);
+        let scaler = scalers.0.get_mut(&key).unwrap();
+        assert_eq!(scaler.next(&policy, 4, 1.0, HOUR + 1), 4);
+        assert_eq!(scaler.next(&policy, 4, 100.0, HOUR + 2), 8);
+        assert_eq!(scaler.next(&policy, 8, 1.0, 2 * HOUR), 1);
+    }
 }

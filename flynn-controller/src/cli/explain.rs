@@ -13,7 +13,7 @@ use super::{
     route::name_of,
 };
 use crate::{
-    alert::rules::{failed_crons, failure, sentence},
+    alert::rules::{BACKUP_AGE, failed_crons, failure, sentence},
     http::{Client, LogQuery},
     model::{
         App, Deployment, DeploymentStatus, Formation, Job, JobState, ProcessType, Release,
@@ -358,7 +358,7 @@ fn unseen_volume(app: &App, release: &Release, volume: &Volume) -> Option<Proble
     })
 }
 
-/// Which of the databases that these apps use or serve lack a primary or a copy, by kind.
+/// Which of the databases that these apps use or serve lack a primary, a copy or a recent backup, by kind.
 pub(super) async fn database_problems(client: &Client, apps: &[App]) -> Result<Vec<Problem>> {
     /// So many requests at once.
     const REQUESTS: usize = 8;
@@ -376,6 +376,7 @@ pub(super) async fn database_problems(client: &Client, apps: &[App]) -> Result<V
             stream::iter(asked).map(async |it| (it, client.resource(&it.provider, &it.id).await));
         let answers: Vec<_> = answers.buffered(REQUESTS).collect().await;
         let (mut down, mut uncopied, mut unknown) = (Vec::new(), Vec::new(), Vec::new());
+        let (is_own, mut unsaved) = (provider.url.starts_with("discovery://"), Vec::new());
         for (database, answer) in answers {
             let told = match answer {
                 Ok(told) => told,
@@ -386,11 +387,16 @@ pub(super) async fn database_problems(client: &Client, apps: &[App]) -> Result<V
                     continue;
                 }
             };
+            let safe_at = told.backup_at.max(told.created_at);
+            let is_old = safe_at.is_some_and(|at| at.after(BACKUP_AGE) < Time::now());
+            if is_own && is_old && told.has_primary.is_some() {
+                unsaved.push(told.name.clone());
+            }
             match (told.has_primary, told.has_copies) {
                 (Some(false), _) => down.push(told.name),
                 (_, Some(false)) => uncopied.push(told.name),
                 // The platform's own servers always tell a status. Other providers need not.
-                (None, _) if provider.url.starts_with("discovery://") => unknown.push(told.name),
+                (None, _) if is_own => unknown.push(told.name),
                 _ => {}
             }
         }
@@ -406,6 +412,12 @@ pub(super) async fn database_problems(client: &Client, apps: &[App]) -> Result<V
             let names = uncopied.join(", ");
             add(format!(
                 "A copy of {names} is missing or still being made, so the restart of a server can stop the writes."
+            ));
+        }
+        if !unsaved.is_empty() {
+            let (names, hours) = (unsaved.join(", "), BACKUP_AGE.as_secs() / 3600);
+            add(format!(
+                "No backup of {names} from the last {hours} hours has passed its trial."
             ));
         }
         if !unknown.is_empty() {

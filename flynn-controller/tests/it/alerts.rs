@@ -16,7 +16,7 @@ use flynn_controller::{
     provider::SERVICE,
 };
 use flynn_discovery::{
-    Instance, RegisterOptions, Registry,
+    Backend, Instance, RegisterOptions, Registration, Registry,
     backend::{Condition, Prefix, list_all},
 };
 use flynn_router::{Certificate, PrivateKey, RouteStore as _};
@@ -382,22 +382,22 @@ async fn the_heartbeat_falls_silent_while_a_critical_part_of_the_platform_is_dow
     it.next("GET /beat").await;
 }
 
-#[tokio::test]
-async fn an_app_hears_that_the_backups_of_its_database_have_stopped_and_go_on() {
-    let mut it = Alerting::start().await;
-    let (platform, store) = (it.platform.clone(), Arc::clone(&it.world.backend));
+/// Makes the app `shop` with an old database of the platform's own provider, which has so many servers.
+async fn old_database(
+    platform: &Platform,
+    store: &Arc<dyn Backend>,
+    servers: usize,
+) -> (Arc<Databases>, Vec<Registration>) {
     platform.create_app(App::named("shop")).await.unwrap();
-    let databases = Arc::new(Databases::default());
-    let url = databases.serve().await;
-    let instance = Instance::new("1", url.trim_start_matches("http://"), "http").unwrap();
-    let (registry, service) = (
-        Registry::new(Arc::clone(&store)),
-        format!("{SERVICE}-postgres").parse().unwrap(),
-    );
-    let _registered = registry
-        .register(&service, instance, RegisterOptions::default())
-        .await
-        .unwrap();
+    let (databases, mut registered) = (Arc::new(Databases::default()), Vec::new());
+    let registry = Registry::new(Arc::clone(store));
+    let service = format!("{SERVICE}-postgres").parse().unwrap();
+    for id in &["1", "2", "3", "4", "5", "6"][..servers] {
+        let url = databases.serve().await;
+        let instance = Instance::new(*id, url.trim_start_matches("http://"), "http").unwrap();
+        let server = registry.register(&service, instance, RegisterOptions::default());
+        registered.push(server.await.unwrap());
+    }
     platform
         .add_provider(postgres(&format!("discovery://{SERVICE}")))
         .await
@@ -414,6 +414,28 @@ async fn an_app_hears_that_the_backups_of_its_database_have_stopped_and_go_on() 
         .put(&key, resource.to_string().into(), Condition::Any)
         .await
         .unwrap();
+    (databases, registered)
+}
+
+#[tokio::test]
+async fn the_doctor_names_a_database_without_a_recent_backup() {
+    let mut world = World::with_hosts(1).await;
+    world.platform = world.platform.clone().with_credentials(Secret::new("key"));
+    let (databases, _registered) = old_database(&world.platform, &world.backend, 1).await;
+    let user = world.user().await;
+    for is_old in [false, true] {
+        databases.has_old_backups.store(is_old, Ordering::SeqCst);
+        let said = String::from_utf8(user.flynn("doctor").await.stdout).unwrap();
+        let is_named = said.contains("No backup of shop-postgres from the last 48 hours");
+        assert_eq!(is_named, is_old, "{said}");
+    }
+}
+
+#[tokio::test]
+async fn an_app_hears_that_the_backups_of_its_database_have_stopped_and_go_on() {
+    let mut it = Alerting::start().await;
+    let platform = it.platform.clone();
+    let (databases, _registered) = old_database(&platform, &it.world.backend, 1).await;
     assert_eq!(platform.alerts("shop").await.unwrap().problems, []);
 
     let _controller = it.controller();

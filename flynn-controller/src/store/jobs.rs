@@ -54,6 +54,19 @@ impl Store {
         Ok(names)
     }
 
+    /// The recorded jobs of these apps, by their ids. Records that cannot be read are left out.
+    #[cfg(feature = "http")]
+    pub(crate) async fn jobs_of_apps(&self, apps: &[&str]) -> Result<Vec<Job>> {
+        let paths = apps.iter().map(|app| format!("{app}/")).collect();
+        let (mut reads, mut jobs) = (self.entries("jobs", paths), Vec::new());
+        while let Some(entries) = reads.next().await {
+            for job in entries?.iter().filter_map(Stored::<Job>::readable) {
+                jobs.push(job.value);
+            }
+        }
+        Ok(jobs)
+    }
+
     /// Records jobs, which are sorted by app, in one commit. If the records of an app cannot be read, the other apps' jobs
     /// are committed, and then that error is returned.
     async fn write_batch(&self, jobs: &[Job], known: &BTreeSet<String>) -> Result<()> {

@@ -1,7 +1,7 @@
 //! Alerts: from `flynn alert add` to a real mail server and a real HTTP server.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
     process::Stdio,
     sync::{Arc, atomic::Ordering},
@@ -12,7 +12,7 @@ use flynn_controller::{
     Controller, Platform, Running,
     alert::NetworkCourier,
     http::{EventQuery, Secret},
-    model::{AlertKind, App, Cron, EventKind},
+    model::{AlertKind, App, Cron, EventKind, Job, JobState, Time},
     provider::SERVICE,
 };
 use flynn_discovery::{
@@ -448,5 +448,38 @@ async fn an_app_hears_that_the_backups_of_its_database_have_stopped_and_go_on() 
             it.news("/shop").await,
             format!("backup_too_old shop {}", !is_old)
         );
+    }
+}
+
+#[tokio::test]
+async fn a_failed_run_of_a_cron_is_a_problem_after_the_cell_has_forgotten_it() {
+    let world = World::with_hosts(1).await;
+    let (platform, app) = (&world.platform, world.blog(0).await.app_id);
+    let cron = Cron {
+        name: "backup".to_owned(),
+        schedule: "@yearly".to_owned(),
+        args: vec!["finish".to_owned()],
+        ..Cron::default()
+    };
+    platform.put_cron("blog", cron).await.unwrap();
+    for (at, state, exit_status) in [(1, JobState::Failed, None), (2, JobState::Down, Some(0))] {
+        let run = Job {
+            uuid: format!("run{at}"),
+            app: app.clone(),
+            state,
+            exit_status,
+            meta: [(Cron::META.to_owned(), "backup".to_owned())].into(),
+            created_at: Some(Time::from_millis(at * 1000)),
+            ..Job::default()
+        };
+        let in_cell = BTreeSet::new();
+        world
+            .store()
+            .record_jobs(vec![run], &in_cell)
+            .await
+            .unwrap();
+        let problems = platform.alerts("blog").await.unwrap().problems;
+        let is_told = problems.iter().any(|it| it.kind == AlertKind::CronFailed);
+        assert_eq!(is_told, state == JobState::Failed);
     }
 }

@@ -1,6 +1,10 @@
 //! The shell around the rules and the ledgers: it gathers facts, and sends what is due.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use flynn_sched::{ClusterState, placement::HostState};
 use futures::{StreamExt as _, future::join_all, stream};
@@ -17,7 +21,7 @@ use crate::{
         rules::{self, BACKUP_AGE, DatabaseFacts, Facts, Findings, HostFacts},
     },
     job_view,
-    model::Time,
+    model::{Cron, Time},
     platform::providers::builtin_kind,
     store::{Catalog, alerts::Receiver},
 };
@@ -56,7 +60,7 @@ impl Platform {
                 }
                 let asks_providers = looks % DATABASE_LOOKS == 0;
                 let facts = self.slow_facts(&state, "", asks_providers).await?;
-                let found = find_problems(facts, catalog, &state);
+                let found = self.find_problems(facts, catalog, &state).await?;
                 looks += 1;
                 Ok::<_, Error>((receivers, found))
             };
@@ -137,7 +141,27 @@ impl Platform {
         self.store.read_into(&mut catalog, paths).await?;
         // The first snapshot may lack the jobs of a release that is newer than it: the app would seem to be down.
         let state = self.cluster.snapshot().await?;
-        Ok(find_problems(facts, catalog, &state))
+        self.find_problems(facts, catalog, &state).await
+    }
+
+    async fn find_problems(
+        &self,
+        mut facts: Facts,
+        catalog: Catalog,
+        state: &ClusterState,
+    ) -> Result<Findings> {
+        // The cell soon forgets a cron's run whose host was lost, but the record of the run stays.
+        let with_crons = catalog.apps.values().filter(|app| !app.crons.is_empty());
+        let with_crons: Vec<&str> = with_crons.map(|app| &*app.id).collect();
+        let mut runs = self.store.jobs_of_apps(&with_crons).await?;
+        facts.jobs = job_view::jobs(state).collect();
+        let in_cell: BTreeSet<&str> = facts.jobs.iter().map(|job| &*job.uuid).collect();
+        runs.retain(|job| {
+            job.meta.contains_key(Cron::META) && !job.is_active() && !in_cell.contains(&*job.uuid)
+        });
+        facts.jobs.extend(runs);
+        facts.catalog = catalog;
+        Ok(rules::judge(&facts, Time::now()))
     }
 
     /// All facts but the catalog and the jobs. Given the id of an app, it asks no host, and about no other app's databases.
@@ -233,10 +257,4 @@ impl Platform {
         let asked: Vec<_> = asked.collect();
         Ok(stream::iter(asked).buffered(REQUESTS).collect().await)
     }
-}
-
-fn find_problems(mut facts: Facts, catalog: Catalog, state: &ClusterState) -> Findings {
-    facts.catalog = catalog;
-    facts.jobs = job_view::jobs(state).collect();
-    rules::judge(&facts, Time::now())
 }

@@ -7,7 +7,7 @@ use flynn_discovery::{
     http::{Client, ClientError, segment},
 };
 use serde::{Serialize, de::DeserializeOwned};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Platform;
 use crate::{
@@ -22,8 +22,12 @@ pub(super) const CREATION_DEADLINE: Duration = Duration::from_secs(20);
 /// How long the cell's own servers may take to start.
 const START_DEADLINE: Duration = Duration::from_secs(8);
 
-/// How long a provider may take to say how a database is.
+/// How long one server of a provider may take to say how a database is.
 const STATUS_DEADLINE: Duration = Duration::from_secs(2);
+
+/// How long all its servers may take, one after the other. The alerts must have their answer before their own deadline: after that,
+/// the provider counts as not asked.
+const TOTAL_STATUS_DEADLINE: Duration = Duration::from_secs(5);
 
 impl Platform {
     /// The providers of databases, newest first.
@@ -71,7 +75,9 @@ impl Platform {
     ) -> Option<DatabaseStatus> {
         let client = self.client_of(provider).await.ok()?;
         let client = client.with_timeout(STATUS_DEADLINE);
-        client.get(&id_query(resource)).await.ok()
+        let query = id_query(resource);
+        let answer = timeout(TOTAL_STATUS_DEADLINE, client.get(&query)).await;
+        answer.ok()?.ok()
     }
 
     /// Asks for an operation that not every provider has.

@@ -483,3 +483,15 @@ async fn a_failed_run_of_a_cron_is_a_problem_after_the_cell_has_forgotten_it() {
         assert_eq!(is_told, state == JobState::Failed);
     }
 }
+
+#[tokio::test]
+async fn backups_are_unknown_when_many_servers_of_a_provider_hang() {
+    let world = World::with_hosts(0).await;
+    let platform = world.platform.clone().with_credentials(Secret::new("key"));
+    let (databases, _registered) = old_database(&platform, &world.backend, 6).await;
+    databases.status_hangs.store(true, Ordering::SeqCst);
+    tokio::time::pause();
+    let problems = platform.alerts("shop").await.unwrap().problems;
+    let kinds: Vec<_> = problems.iter().map(|it| it.kind).collect();
+    assert_eq!(kinds, [AlertKind::BackupUnknown]);
+}

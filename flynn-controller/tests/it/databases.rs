@@ -45,6 +45,7 @@ pub(crate) struct Databases {
     pub(crate) lacks_primary: AtomicBool,
     pub(crate) lacks_copy: AtomicBool,
     pub(crate) tells_no_status: AtomicBool,
+    pub(crate) status_hangs: AtomicBool,
     /// Told when a password has changed, before the answer is sent.
     pub(crate) rotated: Notify,
     /// Told when a restore has begun that never ends.
@@ -126,6 +127,9 @@ async fn status(
     Path(_): Path<String>,
     Query(_): Query<DatabaseId>,
 ) -> Json<Value> {
+    if all.status_hangs.load(Ordering::SeqCst) {
+        pending::<()>().await;
+    }
     if all.tells_no_status.load(Ordering::SeqCst) {
         return Json(json!("no status"));
     }

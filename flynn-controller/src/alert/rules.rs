@@ -1,6 +1,7 @@
 //! The rules that find problems. No IO and no clock.
 //!
-//! `metrics/rules.yml` has the same rules for Prometheus, and a test keeps their thresholds equal.
+//! `metrics/rules.yml` has most of these rules for Prometheus, and a test keeps their thresholds equal. It has none for crons, for a
+//! backup of unknown age, or for `flynn-host backup`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

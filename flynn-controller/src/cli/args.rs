@@ -573,6 +573,8 @@ pub(crate) enum DeploymentCommand {
     /// Cancel the deployment that is under way.
     Cancel,
     /// Keep the deployment that is under way as it is: both releases serve.
+    ///
+    /// With the strategy `one-down-one-up`, a pause can leave no job running.
     Pause,
     /// Let a paused deployment go on.
     Resume,

@@ -124,7 +124,7 @@ pub enum DeploymentStatus {
     Pending,
     /// A controller moves jobs.
     Running,
-    /// It stays as it is until somebody lets it go on: both releases serve.
+    /// It stays as it is until somebody lets it go on: both releases serve. Under `one-down-one-up`, a pause can leave no job running.
     Paused,
     /// The new release is current.
     Complete,

@@ -121,6 +121,13 @@ fn parse(mut args: Vec<OsString>) -> Cli {
         let tip = format!("name the app with `-a {app}`").into();
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip]));
     }
+    if let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidArg)
+        && matches!(&**typed, "-e" | "--env")
+        && args.iter().any(|arg| arg == "run")
+    {
+        let tip = "`flynn run env NAME=VALUE COMMAND` sets a variable".into();
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip]));
+    }
     error.exit()
 }
 

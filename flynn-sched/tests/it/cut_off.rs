@@ -2,7 +2,7 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -28,9 +28,8 @@ pub(crate) struct CutOff {
     pub(crate) is_slow: AtomicBool,
     /// New watches tell nothing.
     pub(crate) is_silent: AtomicBool,
-    /// New watches show an empty store.
-    pub(crate) is_behind: AtomicBool,
-    empty: MemoryBackend,
+    /// New watches show this store.
+    pub(crate) behind: OnceLock<MemoryBackend>,
 }
 
 pub(crate) const SLOW_READ: Duration = Duration::from_secs(3600);
@@ -42,8 +41,7 @@ impl CutOff {
             is_cut: AtomicBool::new(false),
             is_slow: AtomicBool::new(false),
             is_silent: AtomicBool::new(false),
-            is_behind: AtomicBool::new(false),
-            empty: MemoryBackend::new(),
+            behind: OnceLock::new(),
         })
     }
 
@@ -119,8 +117,8 @@ impl Backend for CutOff {
         if self.is_silent.load(Ordering::SeqCst) {
             return futures::stream::pending().boxed();
         }
-        if self.is_behind.load(Ordering::SeqCst) {
-            return self.empty.watch_pages(prefix, after);
+        if let Some(behind) = self.behind.get() {
+            return behind.watch_pages(prefix, after);
         }
         self.backend.watch_pages(prefix, after)
     }

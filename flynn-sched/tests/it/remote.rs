@@ -188,6 +188,8 @@ async fn a_store_that_was_emptied_ends_no_jobs() {
 
 #[tokio::test]
 async fn a_watch_that_begins_with_an_old_state_ends_no_jobs() {
+    // Made first, so that its revision is lower.
+    let old = MemoryBackend::new();
     let backend = CutOff::over(Arc::new(MemoryBackend::new()));
     let cell = DiscoveryCluster::new(Arc::<CutOff>::clone(&backend));
     let key = Key::parse("cell/jobs/a/j").unwrap();
@@ -198,7 +200,7 @@ async fn a_watch_that_begins_with_an_old_state_ends_no_jobs() {
     put.await.unwrap();
     let jobs = cell.assignments(&host_id("a")).next().await;
     assert_eq!(jobs.unwrap().unwrap().len(), 1);
-    backend.is_behind.store(true, Ordering::SeqCst);
+    backend.behind.set(old).unwrap();
     let jobs = cell.assignments(&host_id("a")).next().await;
     jobs.unwrap().unwrap_err();
 }

@@ -19,10 +19,11 @@ async fn git(user: &User, args: &str) {
     assert!(status.unwrap().success(), "git {args}");
 }
 
-/// What is asked before a removal, with these options.
+/// What is asked before a removal, with these options, while the app `shop` is named.
 async fn question(user: &User, options: &str) -> String {
     let mut command = user.command(FLYNN);
-    command.args(options.split(' ')).stdin(Stdio::null());
+    command.env("FLYNN_APP", "shop").stdin(Stdio::null());
+    command.args(options.split_whitespace());
     let output = command.args(["user", "remove", "ann"]).output().await;
     String::from_utf8(output.unwrap().stderr).unwrap()
 }
@@ -49,21 +50,21 @@ async fn a_named_app_is_on_the_cluster_that_its_git_remotes_lead_to() {
         ("config flynn.remote one", "On cluster eu:"),
     ] {
         git(&user, change).await;
-        let asked = question(&user, "-a shop").await;
+        let asked = question(&user, "").await;
         assert!(asked.contains(expected), "{change}: {asked}");
     }
-    let asked = question(&user, "-c us -a shop").await;
+    let asked = question(&user, "-c us").await;
     assert!(asked.contains("On cluster us:"), "{asked}");
 }
 
 #[tokio::test]
 async fn a_failure_of_git_does_not_choose_the_default_cluster() {
     let user = user_with(&["eu"]).await;
-    let asked = question(&user, "-a shop").await;
+    let asked = question(&user, "").await;
     assert!(asked.contains("On cluster test:"), "{asked}");
     git(&user, "init -q").await;
     std::fs::write(user.dir.path().join(".git/config"), "[").unwrap();
-    let asked = question(&user, "-a shop").await;
+    let asked = question(&user, "").await;
     assert!(asked.contains("git cannot list the remotes"), "{asked}");
     let asked = question(&user, "-c eu").await;
     assert!(asked.contains("On cluster eu:"), "{asked}");

@@ -100,6 +100,7 @@ async fn a_typed_app_is_refused_where_a_command_reaches_further() {
         let told = user.is_told(args).await;
         assert!(told.contains(part), "{args}: {told}");
     }
+    user.says("create shop").await;
     let mut command = user.command(FLYNN);
     command.args(["user", "invite", "bob", "viewer", "--everywhere"]);
     let output = command.env("FLYNN_APP", "shop").output().await.unwrap();

@@ -295,14 +295,8 @@ fn make(data_dir: &Path) -> Result<()> {
 
 /// Closes `data_dir` to other users. It may have been there before the host, as a mounted disk with mode 0755.
 pub(crate) fn close(data_dir: &Path) -> Result<()> {
-    // Closing `/tmp` or `/var/lib` would break the machine.
-    let real = fs::canonicalize(data_dir)?;
-    let is_sticky = real.metadata()?.permissions().mode() & 0o1000 != 0;
-    let is_shared = ["/var/lib/", "/home/", "/usr/local/"]
-        .iter()
-        .any(|it| Path::new(it).starts_with(&real));
     ensure!(
-        !is_sticky && !is_shared,
+        !is_shared(&fs::canonicalize(data_dir)?),
         "other users and programs need {}, so it cannot be closed to them: name a directory of its own, such as /var/lib/flynn",
         data_dir.display()
     );
@@ -312,6 +306,20 @@ pub(crate) fn close(data_dir: &Path) -> Result<()> {
             data_dir.display()
         )
     })
+}
+
+/// Would closing this directory break the machine?
+fn is_shared(dir: &Path) -> bool {
+    let needed = [
+        "/dev/shm",
+        "/home",
+        "/run",
+        "/tmp",
+        "/usr/local",
+        "/var/lib",
+        "/var/tmp",
+    ];
+    needed.iter().any(|it| Path::new(it).starts_with(dir))
 }
 
 /// Fails if jobs could read the keys in `data_dir`.
@@ -576,10 +584,10 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_like_tmp_is_not_closed() {
-        let dir = tempfile::tempdir().unwrap();
-        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o1777)).unwrap();
-        close(dir.path()).unwrap_err();
+    fn only_directories_of_the_whole_machine_count_as_shared() {
+        let dirs = ["/", "/tmp", "/var", "/tmp/flynn", "/var/lib/flynn", "/data"];
+        let shared = dirs.map(|dir| is_shared(Path::new(dir)));
+        assert_eq!(shared, [true, true, true, false, false, false]);
     }
 
     #[test]

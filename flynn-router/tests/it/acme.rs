@@ -195,7 +195,10 @@ async fn a_wildcard_proves_itself_by_dns() {
 
 #[tokio::test]
 async fn a_certificate_is_renewed_before_it_ends() {
-    let edge = Edge::start(vec![auto("a.test")], |options| options.validity_seconds = 6).await;
+    let edge = Edge::start(vec![auto("a.test")], |options| {
+        options.validity_seconds = 15;
+    })
+    .await;
     let first = edge.certificate("a.test").await;
     let second = until("another one", async || {
         let second = edge.certificate("a.test").await;

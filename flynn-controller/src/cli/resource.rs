@@ -298,8 +298,9 @@ async fn purge(
 async fn removed_to_purge(client: &Client, app: &App, named: &str) -> Result<Option<Resource>> {
     let providers = client.providers().await?;
     let provider = by_other_name(&providers, named.to_owned());
-    let is_kind = providers.iter().any(|it| it.name == provider);
     let mut fitting = client.all_resources().await?;
+    let is_name = provider != named && fitting.iter().any(|it| it.is_called(named));
+    let is_kind = !is_name && providers.iter().any(|it| it.name == provider);
     fitting.retain(|it| it.is_called(named) || kind(&providers, it) == provider);
     fitting.retain(|it| !is_kind || it.apps.contains(&app.id));
     let listed: Vec<_> = fitting

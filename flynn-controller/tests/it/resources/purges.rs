@@ -31,10 +31,23 @@ async fn a_kind_that_fits_a_removed_database_and_one_in_use_purges_neither() {
     for command in ["add postgres", "remove postgres", "add postgres --name new"] {
         user.says(&format!("-a shop resource {command}")).await;
     }
-    let purge = "-a shop resource remove postgres --purge -y";
-    let told = user.is_told(purge).await;
-    for part in ["(new, in use)", "(shop-postgres, removed at "] {
-        assert!(told.contains(part), "{told}");
+    for kind in ["postgres", "pg"] {
+        let purge = format!("-a shop resource remove {kind} --purge -y");
+        let told = user.is_told(&purge).await;
+        for part in ["(new, in use)", "(shop-postgres, removed at "] {
+            assert!(told.contains(part), "{told}");
+        }
     }
     assert_eq!(world.platform.all_resources().await.unwrap().len(), 2);
+}
+
+#[tokio::test]
+async fn a_removed_database_called_pg_does_not_get_another_one_purged() {
+    let mut world = world_with(&Arc::default()).await;
+    let user = world.user().await;
+    user.says("-a blog resource add postgres --name pg").await;
+    user.says("-a blog resource remove pg").await;
+    user.says("-a shop resource add postgres").await;
+    let told = user.is_told("-a shop resource remove pg --purge -y").await;
+    assert!(told.contains("several databases"), "{told}");
 }

@@ -94,10 +94,8 @@ upgrade-test:
 soak:
 	@.ci/setup build containers etcd zookeeper test
 	@$(ROCKSDB); export FLYNN_SOAK=1; \
-	cargo test --locked -p flynn-host --all-features --test it churn -- --nocapture; \
-	cargo test --locked -p flynn-discovery --all-features --test it faults -- --nocapture; \
 	$(TEST) --lib -- whatever_happens_acknowledged; \
-	for name in in_a_row a_power_cut_of_all_hosts whatever_befalls stood_still no_server_sees workflows:: rsyslog_misses memory_stays_bounded; do \
+	for name in churn:: stays_linearizable in_a_row a_power_cut_of_all_hosts whatever_befalls stood_still no_server_sees workflows:: rsyslog_misses memory_stays_bounded; do \
 	    $(TEST) --test it -- --nocapture $$name; \
 	done
 

@@ -432,16 +432,19 @@ impl Datastore for Mariadb {
         if self.has_data() && !self.unfinished().exists() && !anew {
             let mut running = self.running.lock().await;
             let mut own = self.server(&mut running).await?;
-            let history = source.ask("SELECT @@gtid_binlog_state").await?;
+            // In this order, because both servers may still be writing.
+            let is_detached = own.detach().await?;
             let own_last = own.ask(POSITION).await?;
-            if is_in(&own_last, &history) && own.detach().await? {
+            let history = source.ask("SELECT @@gtid_binlog_state").await?;
+            // Data without a position may differ from the primary's: a backup is loaded without a log.
+            if is_detached && !own_last.is_empty() && is_in(&own_last, &history) {
                 let begin = format!("SET GLOBAL gtid_slave_pos={}", quoted(&own_last));
                 return own.run(&begin).await;
             }
             tracing::info!(
                 own_last,
                 history,
-                "copying all data, because the server has writes that its primary lacks"
+                "copying all data, because the server's last write is not in its primary's history"
             );
         }
         self.stop(Stop::AtOnce).await?;

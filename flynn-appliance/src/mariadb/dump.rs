@@ -22,8 +22,12 @@ impl Mariadb {
     pub(super) async fn fill_from(&self, addr: &str) -> Result<()> {
         let position = self.transfer(addr, None, &self.addr.to_string()).await?;
         let mut own = Connection::open(&self.addr.to_string(), &self.secret).await?;
-        let begin = format!("SET GLOBAL gtid_slave_pos={}", quoted(&position));
-        own.run(&begin).await
+        // Our log must tell where it begins, or a copy without any write would follow it and skip those in the dump.
+        for variable in ["gtid_binlog_state", "gtid_slave_pos"] {
+            let begin = format!("SET GLOBAL {variable}={}", quoted(&position));
+            own.run(&begin).await?;
+        }
+        Ok(())
     }
 
     /// Copies one database to a primary, or everything to a new copy. Returns the last transaction of the source in it.

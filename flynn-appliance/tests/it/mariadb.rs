@@ -9,7 +9,7 @@ use flynn_appliance::{
     cluster::{Peer, Writes},
 };
 use flynn_discovery::{InstanceId, http::Secret};
-use mysql_async::{Conn, OptsBuilder, prelude::Queryable as _};
+use mysql_async::{Conn, OptsBuilder, Row, prelude::Queryable as _};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -246,6 +246,57 @@ async fn a_former_primary_of_mariadb_keeps_its_data_until_its_successor_has_appl
     busy.query_drop("START SLAVE SQL_THREAD").await.unwrap();
     pair.sync.lead(&Writes::Alone).await.unwrap();
     assert!(mark.exists(), "its data were deleted");
+}
+
+/// The first copy is made before any write, and then follows a later copy, whose log lacks the first writes.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_of_mariadb_skips_no_write_that_its_upstream_has_only_from_a_dump() {
+    let dir = directory();
+    let [primary, early, late] =
+        [1, 2, 3].map(|host| server(&dir.path().join(host.to_string()), 69, host));
+    primary.create().await.unwrap();
+    primary.lead(&Writes::Alone).await.unwrap();
+    early.copy(&peer(&primary), false).await.unwrap();
+    let mut admin = log_in(&primary, "flynn", Some(SECRET)).await.unwrap();
+    admin.query_drop("CREATE DATABASE db1").await.unwrap();
+    late.copy(&peer(&primary), false).await.unwrap();
+    late.follow(&peer(&primary), false).await.unwrap();
+    early.follow(&peer(&late), false).await.unwrap();
+    admin.query_drop("CREATE DATABASE db2").await.unwrap();
+    until("the early copy is refused", || async {
+        let mut admin = log_in(&early, "flynn", Some(SECRET)).await.unwrap();
+        let names: Vec<String> = admin.query("SHOW DATABASES LIKE 'db_'").await.unwrap();
+        assert_ne!(names, ["db2"]);
+        let status: Option<Row> = admin.query_first("SHOW SLAVE STATUS").await.unwrap();
+        status.unwrap().get("Last_IO_Errno") == Some(1236)
+    })
+    .await;
+    let detached = Link::Follows { is_attached: false };
+    assert_eq!(early.link().await.unwrap(), detached);
+
+    early.copy(&peer(&primary), false).await.unwrap();
+    let mut admin = log_in(&early, "flynn", Some(SECRET)).await.unwrap();
+    let names: Vec<String> = admin.query("SHOW DATABASES LIKE 'db_'").await.unwrap();
+    assert_eq!(names, ["db1", "db2"], "it is copied anew");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_of_mariadb_that_still_applies_writes_goes_on_behind_them() {
+    let pair = Pair::start(68).await;
+    let primary = peer(&pair.primary);
+    let mut shop = Kind::Mariadb.connect(&address(&pair.primary)).await;
+    let mut busy = log_in(&pair.sync, "flynn", Some(SECRET)).await.unwrap();
+    busy.query_drop("LOCK TABLES shop.sales READ")
+        .await
+        .unwrap();
+    shop.as_mut().unwrap().write(1).await.unwrap();
+    let (copied, ()) = tokio::join!(pair.sync.copy(&primary, false), async {
+        until_session(&pair.sync, "%MASTER_GTID_WAIT%").await;
+        busy.query_drop("UNLOCK TABLES").await.unwrap();
+    });
+    copied.unwrap();
+    let is_at_end = busy.query_first("SELECT @@gtid_slave_pos = @@gtid_binlog_pos");
+    assert_eq!(is_at_end.await.unwrap(), Some(true));
 }
 
 /// The member gives up following when the primary dies: it is to lead instead.

@@ -54,8 +54,8 @@ struct Running {
     refused_at: Option<Position>,
     /// On a primary that takes writes: its sync, the position that the sync must reach next, and when that was set.
     expected: Option<(InstanceId, Position, Instant)>,
-    /// Has the server written to disk all that it copied? Until then, it would begin with older data after a crash.
-    is_saved: bool,
+    /// The history of which the server has written its last full copy to disk. Until then, it would begin with older data after a crash.
+    saved_history: Option<String>,
     transfer: Transfer,
 }
 
@@ -423,14 +423,15 @@ impl Datastore for Redis {
             let disconnect = cmd("CLIENT").arg(&["KILL", "USER", "default"]).to_owned();
             let _: () = self.ask(running, &disconnect).await?;
             let is_attached = is("master_link_status", "up");
-            running.is_saved |= is_attached
-                && is("aof_rewrite_in_progress", "0")
-                && is("aof_rewrite_scheduled", "0");
-            if is_attached && running.is_saved {
+            let history = info.get("master_replid").filter(|_| is_attached);
+            let is_saved = history.is_some()
+                && (running.saved_history.as_ref() == history
+                    || is("aof_rewrite_in_progress", "0") && is("aof_rewrite_scheduled", "0"));
+            running.saved_history = history.filter(|_| is_saved).cloned();
+            if is_saved {
                 remove(&self.unfinished())?;
             }
-            let is_saving =
-                is_attached && !running.is_saved && is("aof_last_bgrewrite_status", "ok");
+            let is_saving = is_attached && !is_saved && is("aof_last_bgrewrite_status", "ok");
             let arrived = is("master_sync_in_progress", "1");
             let arrived = arrived.then(|| number(&info, "master_sync_read_bytes"));
             running.transfer = running.transfer.then(is_attached, arrived);
@@ -438,7 +439,7 @@ impl Datastore for Redis {
                 return Ok(Link::Copying);
             }
             return Ok(Link::Follows {
-                is_attached: is_attached && running.is_saved,
+                is_attached: is_saved,
             });
         }
         let copies = info.iter().filter(|(name, _)| {

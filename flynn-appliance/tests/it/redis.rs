@@ -127,6 +127,23 @@ async fn orphan(servers: &Servers) -> (Redis, Redis) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_sync_of_redis_is_not_attached_until_its_second_copy_is_on_disk() {
+    let servers = Servers::new(67);
+    let (primary, sync) = orphan(&servers).await;
+    let login = ["--user", "flynn", "--pass", SECRET];
+    let ask_sync = |args: &[&str]| ask(&sync, &[&login, args].concat());
+    let slow = ["config", "set", "rdb-key-save-delay", "60000000"];
+    assert_eq!(ask_sync(&slow), "OK");
+    primary.lead(&Writes::Alone).await.unwrap();
+    until("the copy has arrived", &primary, |_| {
+        ask_sync(&["info"]).contains("aof_rewrite_in_progress:1")
+    })
+    .await;
+    assert_eq!(sync.link().await.unwrap(), Link::Copying);
+    sync.stop(Stop::AtOnce).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_sync_of_redis_that_cannot_read_a_newer_primary_leads_with_what_it_had() {
     let servers = Servers::new(85);
     let (primary, sync) = orphan(&servers).await;

@@ -248,8 +248,7 @@ impl Store {
         Ok(records.into_iter().map(|it| it.deployment).collect())
     }
 
-    /// The recorded jobs of an app, or of all. Of those that are over, the newest [`MAX_FINISHED_JOBS`] of an app
-    /// are kept.
+    /// The recorded jobs of an app, or of all. Of those that are over, only the newest are kept: see [`MAX_FINISHED_JOBS`].
     pub async fn jobs(&self, app: Option<&str>) -> Result<Vec<Job>> {
         self.list_of("jobs", app).await
     }
@@ -396,7 +395,7 @@ const READS: usize = 16;
 /// How many events are kept.
 pub const MAX_EVENTS: u64 = 10_000;
 
-/// How many jobs of an app that are over are kept on record.
+/// How many jobs of an app that are over are kept on record. Runs of crons count apart, and each cron keeps its last one.
 pub const MAX_FINISHED_JOBS: usize = 25;
 
 /// How many deployments of an app that are over are kept on record.

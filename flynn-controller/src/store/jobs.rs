@@ -8,7 +8,7 @@ use futures::{StreamExt as _, stream};
 use super::{MAX_FINISHED_JOBS, READS, Store, Stored, Txn, apps::app_key, key, prefix};
 use crate::{
     Result,
-    model::{Cron, EventKind, Job, JobState, NewJob},
+    model::{App, Cron, EventKind, Job, JobState, NewJob},
 };
 
 /// How many jobs are written in one change.
@@ -97,10 +97,10 @@ impl Store {
     async fn plan_jobs(&self, jobs: &[Job], known: &BTreeSet<String>) -> Result<(Txn, Vec<Key>)> {
         let (app, mut txn) = (&jobs[0].app, Txn::default());
         let its_app = app_key(app)?;
-        if self.backend.get(&its_app).await?.is_none() {
+        let Some(app_entry) = self.backend.get(&its_app).await? else {
             // It was deleted, and nobody would ever remove what was written now.
             return Ok((txn, Vec::new()));
-        }
+        };
         txn.expect(&its_app, Condition::Present);
         for job in jobs {
             let key = job_key(app, &job.uuid)?;
@@ -121,8 +121,7 @@ impl Store {
             txn.put(key, job)
                 .event(EventKind::Job, app, &job.uuid, &told);
         }
-        let newly = jobs.iter().filter(|job| !job.state.is_active()).count();
-        if txn.is_empty() || newly == 0 {
+        if txn.is_empty() || jobs.iter().all(|job| job.state.is_active()) {
             return Ok((txn, Vec::new()));
         }
         let mut finished = self.list::<Job>(&prefix(format!("jobs/{app}"))?).await?;
@@ -130,11 +129,36 @@ impl Store {
             !it.value.state.is_active() && jobs.iter().all(|job| job.uuid != it.value.uuid)
         });
         finished.sort_by_key(|it| std::cmp::Reverse(it.value.updated_at));
-        let old = finished
-            .into_iter()
-            .skip(MAX_FINISHED_JOBS.saturating_sub(newly));
-        let old = old.filter(|it| !known.contains(&it.value.uuid));
-        Ok((txn, old.map(|it| it.key).collect()))
+        let crons = Stored::<App>::readable(&app_entry).map(|app| app.value.crons);
+        let mut history = History {
+            crons_without_run: crons.into_iter().flatten().map(|it| it.name).collect(),
+            ..History::default()
+        };
+        for job in jobs.iter().filter(|job| !job.state.is_active()) {
+            history.add(job);
+        }
+        finished.retain(|it| !history.add(&it.value) && !known.contains(&it.value.uuid));
+        Ok((txn, finished.into_iter().map(|it| it.key).collect()))
+    }
+}
+
+/// Counts an app's finished jobs, newest first. A frequent cron must not push out other jobs, or the last run of a rare one.
+#[derive(Default)]
+struct History {
+    runs: usize,
+    others: usize,
+    crons_without_run: BTreeSet<String>,
+}
+
+impl History {
+    /// Returns whether the job's record is kept.
+    fn add(&mut self, job: &Job) -> bool {
+        let Some(cron) = job.meta.get(Cron::META) else {
+            self.others += 1;
+            return self.others <= MAX_FINISHED_JOBS;
+        };
+        self.runs += 1;
+        self.crons_without_run.remove(cron) || self.runs <= MAX_FINISHED_JOBS
     }
 }
 

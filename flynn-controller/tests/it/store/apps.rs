@@ -8,7 +8,7 @@ use std::{
 use flynn_controller::{
     Error, Store,
     model::{
-        App, AppUpdate, Artifact, Counts, EventKind, EventQuery, Job, JobState, Key, Release,
+        App, AppUpdate, Artifact, Counts, Cron, EventKind, EventQuery, Job, JobState, Key, Release,
         ScaleRequest, Time, new_id,
     },
 };
@@ -413,6 +413,34 @@ async fn old_jobs_are_forgotten_though_each_commit_has_as_many_jobs_as_etcd_take
     }
     let kept = store.jobs(None).await.unwrap().len();
     assert_eq!(kept, 12 * flynn_controller::store::MAX_FINISHED_JOBS);
+}
+
+#[tokio::test]
+async fn a_frequent_cron_pushes_out_no_other_job_and_no_last_run() {
+    let store = store();
+    let nightly = Cron {
+        name: "nightly".to_owned(),
+        ..Cron::default()
+    };
+    let app = App {
+        id: new_id(),
+        crons: vec![nightly],
+        ..App::named("blog")
+    };
+    let app = store.create_app(app, None).await.unwrap();
+    let first = [None, Some("removed"), Some("nightly"), Some("nightly")];
+    for (ms, cron) in (1..).zip(first.into_iter().chain([Some("frequent"); 30])) {
+        let mut over = job(&app, JobState::Crashed);
+        over.updated_at = Some(Time::from_millis(ms));
+        over.meta
+            .extend(cron.map(|name| (Cron::META.to_owned(), name.to_owned())));
+        let recorded = store.record_jobs(vec![over], &BTreeSet::new()).await;
+        recorded.unwrap();
+    }
+    let kept = store.jobs(Some(&app.id)).await.unwrap();
+    let kept = kept.iter().map(|job| job.updated_at.unwrap().as_millis());
+    let expected = [1, 4].into_iter().chain(10..=34).collect();
+    assert_eq!(kept.collect::<BTreeSet<_>>(), expected);
 }
 
 /// Those that run are not.

@@ -422,7 +422,12 @@ pub(super) async fn database_problems(client: &Client, apps: &[App]) -> Result<V
         }
         if !unknown.is_empty() {
             let names = unknown.join(", ");
-            add(format!("The status of {names} is unknown."));
+            let hint = if is_own {
+                " The blob store may be away."
+            } else {
+                ""
+            };
+            add(format!("The status of {names} is unknown.{hint}"));
         }
     }
     Ok(problems)

@@ -264,20 +264,29 @@ fn with_names<'s>(
     })
 }
 
-/// Has a formation the jobs it asks for, all up and none too many?
-pub(crate) fn is_settled(
+/// A process type that has too many jobs, or too few that are up.
+pub(crate) struct Unsettled<'r> {
+    pub(crate) name: &'r str,
+    /// Do its jobs crash, or find no host?
+    pub(crate) is_failing: bool,
+}
+
+/// The process types of a formation that do not have the jobs that it asks for.
+pub(crate) fn unsettled<'r>(
     state: &ClusterState,
-    release: &crate::model::Release,
+    release: &'r crate::model::Release,
     counts: &crate::model::Counts,
     up_since: &UpSince,
     now_ms: u64,
-) -> bool {
+) -> impl Iterator<Item = Unsettled<'r>> {
     let observed = observe(state, None, release, &release.id, up_since, now_ms).new;
-    release.processes.keys().all(|name| {
+    release.processes.keys().filter_map(move |name| {
         let wanted = counts.get(name).copied().unwrap_or_default();
         let seen = observed.get(name);
         let wanted = wanted.saturating_mul(seen.map_or(1, |s| s.per_count));
-        seen.map_or((0, 0), |s| (s.up, s.live)) == (wanted, wanted)
+        let is_failing = seen.is_some_and(|s| !s.failures.is_empty() || s.blocked.is_some());
+        let is_settled = seen.map_or((0, 0), |s| (s.up, s.live)) == (wanted, wanted);
+        (!is_settled).then_some(Unsettled { name, is_failing })
     })
 }
 

@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout};
 use super::{
     args::{ScaleArgs, ShareArgs},
     context::{Context, release},
+    explain::jobs_of,
     output::{Format, note, table},
     release::process_of,
 };
@@ -136,7 +137,9 @@ pub(super) async fn scale(
                     note(&line);
                 }
                 ensure!(
-                    job.state != JobState::Crashed || job.restarts.unwrap_or(0) < RESTARTS,
+                    job.state != JobState::Crashed
+                        || job.restarts.unwrap_or(0) < RESTARTS
+                        || !request.concerns(&job.process_type),
                     "the change is made, but {} keeps crashing ({}); `flynn -a {} log` shows what it wrote",
                     job.called(),
                     job.host_error.as_deref().unwrap_or("it ended"),
@@ -160,6 +163,19 @@ pub(super) async fn scale(
                     });
                     ensure!(is_kept, "another scale of {} replaced this one", app.name);
                     if done.state == ScaleState::Complete {
+                        // The later one has not waited for our types if they fail.
+                        let jobs = client.jobs(&app.name).await?;
+                        for name in watched.keys().filter(|name| !done.concerns(name)) {
+                            let jobs = jobs_of(&jobs, &request.release, name);
+                            ensure!(
+                                jobs.iter().all(|job| matches!(
+                                    job.state,
+                                    JobState::Up | JobState::Stopping
+                                )),
+                                "the change is made, but not all jobs of {name} are up; `flynn -a {} ps` shows why",
+                                app.name
+                            );
+                        }
                         return Ok(done);
                     }
                     is_replaced = true;

@@ -11,7 +11,7 @@ use crate::{
         Action, DEFAULT_TIMEOUT, DeployStrategy, Plan, Rollout, UpSince, Wait, has_jobs,
         irreplaceable_types, observe,
     },
-    job_view::is_settled,
+    job_view::unsettled,
     model::{Deployment, DeploymentEvent, DeploymentStatus, JobState, ProcessType, Time},
     reconcile::group_id,
     store::{Catalog, DeploymentRecord},
@@ -134,7 +134,7 @@ impl Leader {
 
 /// Do jobs of this group stand in for those that a failed deployment had stopped already?
 ///
-/// They stay until the current release has all of its jobs again, but no longer than a step of the deployment may take.
+/// They stay until the current release has all jobs of their process type again, but no longer than a step of the deployment may take.
 pub(super) fn is_stand_in(
     catalog: &Catalog,
     state: &ClusterState,
@@ -175,9 +175,13 @@ pub(super) fn is_stand_in(
     let (Some(formation), Some(current)) = (formation, catalog.releases.get(current)) else {
         return false;
     };
+    // A type that the current release lacks may have been renamed, so it waits for all types.
+    let own = group.as_str().splitn(3, '.').nth(2);
+    let own = own.filter(|name| current.processes.contains_key(*name));
     let mut jobs = state.jobs_of(group);
     jobs.any(|job| job.status.phase == Phase::Up)
-        && !is_settled(state, current, &formation.processes, up_since, now_ms)
+        && unsettled(state, current, &formation.processes, up_since, now_ms)
+            .any(|it| own.is_none_or(|own| own == it.name))
         && failed.is_some_and(|failed| is_among_largest(catalog, state, failed, &current.id))
 }
 

@@ -8,7 +8,7 @@ use super::{View, Work, chores, deployments::is_stand_in, retry, until_stopped};
 use crate::{
     Result,
     deploy::{UpSince, Wait},
-    job_view::{is_settled, news},
+    job_view::{news, unsettled},
     model::{Job, ProcessType, Time, new_id},
     platform::jobs_of,
     reconcile::{META_APP, META_TYPE, RUN_OWNER, Reconciler},
@@ -271,7 +271,10 @@ impl Leader {
             ) else {
                 continue;
             };
-            if is_settled(state, release, &formation.processes, &self.up_since, now_ms) {
+            // It waits for other types too, unless they fail: it may have replaced a request for them.
+            let is_done = unsettled(state, release, &formation.processes, &self.up_since, now_ms)
+                .all(|it| it.is_failing && !request.concerns(it.name));
+            if is_done {
                 finished = finished.and(self.work.platform.store().finish_scale(request).await);
             }
         }

@@ -137,6 +137,18 @@ impl ScaleRequest {
         self.if_current = true;
         self
     }
+
+    /// The process types that it names.
+    pub(crate) fn types(&self) -> impl Iterator<Item = &String> {
+        let counts = self.new_processes.iter().flat_map(Counts::keys);
+        let tags = self.new_tags.iter().flat_map(Tags::keys);
+        counts.chain(tags).chain(&self.restart)
+    }
+
+    /// Is it about this process type? A request that names none is about all.
+    pub(crate) fn concerns(&self, name: &str) -> bool {
+        self.types().next().is_none() || self.types().any(|it| it == name)
+    }
 }
 
 /// What became of a scale request.

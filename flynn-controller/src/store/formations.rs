@@ -64,12 +64,9 @@ impl Store {
         txn: &mut Txn,
         app: &App,
         release: &Release,
-
         mut request: ScaleRequest,
     ) -> Result<ScaleRequest> {
-        let counts = request.new_processes.iter().flat_map(Counts::keys);
-        let tags = request.new_tags.iter().flat_map(|tags| tags.keys());
-        check_types(release, counts.chain(tags).chain(&request.restart))?;
+        check_types(release, request.types())?;
         let now = Time::now();
         let stored = self.find_formation(&app.id, &release.id).await?;
         let mut formation = stored.as_ref().map_or_else(

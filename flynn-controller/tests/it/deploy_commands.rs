@@ -244,3 +244,31 @@ async fn users_pause_resume_and_interrupt_deployments() {
     user.says("-a blog deployment canary 5 300").await;
     assert_eq!(platform.app("blog").await.unwrap().canary().seconds, 300);
 }
+
+#[tokio::test]
+async fn a_crashing_worker_holds_up_no_change_of_the_web_jobs() {
+    let mut world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let user = world.user().await;
+    let app = world.platform.create_app(App::named("blog")).await.unwrap();
+    let release_with = async |behaviour| {
+        let mut release = release_of(&app, "ok");
+        let worker = ProcessType::command([behaviour]);
+        release.processes.insert("worker".to_owned(), worker);
+        world.platform.create_release(release).await.unwrap()
+    };
+    let old = release_with("crash").await;
+    world.platform.set_release("blog", &old.id).await.unwrap();
+    user.says("-a blog scale --no-wait worker=1").await;
+    user.says("-a blog scale web=1").await;
+    user.says("-a blog restart web").await;
+
+    // The old web job never stopped, so the cancelled one stands in for none.
+    let new = release_with("hang").await;
+    let deployment = world.platform.deploy("blog", &new.id).await.unwrap();
+    world.until_up(&new, "web", 1).await;
+    let cancelled = world.platform.cancel_deployment(&deployment.id);
+    cancelled.await.unwrap();
+    world.until_up(&new, "web", 0).await;
+    world.until_up(&old, "web", 1).await;
+}

@@ -42,7 +42,7 @@ pub struct Options {
     #[arg(long, value_name = "[ADDRESS]:PORT")]
     pub dns_addr: Option<String>,
     /// The servers with a vote, as ADDRESS:PORT of their HTTP APIs; this one alone if it is left out. One that is not among them
-    /// follows them without a vote, and has the same ports.
+    /// follows them without a vote. All servers have the same ports.
     #[arg(long, value_delimiter = ',')]
     pub peers: Vec<SocketAddr>,
     /// Begin a new store: for the first start of the first of several servers. The others join it.
@@ -78,6 +78,11 @@ pub async fn run<W: Future<Output = Result<()>>>(
         [] => vec![me],
         peers => peers.to_vec(),
     };
+    ensure!(
+        voters.iter().all(|voter| voter.port() == me.port()),
+        "all servers in --peers need the same port as this one, {}: on one machine, give them addresses such as 127.0.0.2 and 127.0.0.3",
+        me.port()
+    );
     ensure!(
         !token.is_empty() || voters == [me] && me.ip().is_loopback() && addr.ip().is_loopback(),
         "without a secret, everybody who reaches {addr} could change the services: set FLYNN_CLUSTER_TOKEN to the same value on all servers, or use 127.0.0.1 for a single one"

@@ -128,18 +128,20 @@ async fn several_servers_share_a_store_and_another_one_follows() {
 }
 
 #[tokio::test]
-async fn without_a_secret_a_server_is_for_its_own_machine() {
+async fn a_server_among_others_needs_a_secret_and_their_port() {
     let dir = tempfile::tempdir().unwrap();
-    let mut server = Command::new(env!("CARGO_BIN_EXE_flynn-discoverd"));
-    server
-        .args(["-host", "192.0.2.1", "-data-dir"])
-        .arg(dir.path());
-    let output = server
-        .env_remove("FLYNN_CLUSTER_TOKEN")
-        .output()
-        .await
-        .unwrap();
-    let said = String::from_utf8(output.stderr).unwrap();
-    assert!(said.contains("set FLYNN_CLUSTER_TOKEN"), "{said}");
-    assert_eq!(output.status.code(), Some(1));
+    for (peers, remedy) in [
+        ("192.0.2.1:1111", "set FLYNN_CLUSTER_TOKEN"),
+        ("192.0.2.1:1111,192.0.2.1:2111", "the same port"),
+    ] {
+        let mut server = Command::new(env!("CARGO_BIN_EXE_flynn-discoverd"));
+        server
+            .args(["-host", "192.0.2.1", "-peers", peers, "-data-dir"])
+            .arg(dir.path())
+            .env_remove("FLYNN_CLUSTER_TOKEN");
+        let output = server.output().await.unwrap();
+        let said = String::from_utf8(output.stderr).unwrap();
+        assert!(said.contains(remedy), "{said}");
+        assert_eq!(output.status.code(), Some(1));
+    }
 }

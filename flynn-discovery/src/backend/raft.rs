@@ -394,8 +394,10 @@ impl Backend for RaftBackend {
             // state: stale services are better than none. But a watcher that has seen a later state keeps it until a
             // majority answers: only that tells a restored store from a member that lags.
             while let Err(error) = caller.call(Call::Read, 0).await {
+                let has_joined = shared.machine.read().cluster != 0;
                 let revision = shared.machine.read().kv.revision();
-                if !error.is_transient() || after.is_none_or(|after| after <= revision) {
+                let is_usable = has_joined && after.is_none_or(|after| after <= revision);
+                if !error.is_transient() || is_usable {
                     tracing::warn!(%prefix, %error, "a watch begins with what may be old");
                     break;
                 }

@@ -63,6 +63,8 @@ impl Survivor {
     /// old cluster is told that it was removed, and can join with an empty store. A member whose certificate is refused is
     /// told nothing, and must stay off: a majority of the old voters would go on as the old cluster.
     ///
+    /// Stop all clients first: if this member lagged, revisions, ids of leases and numbers of locks are given out again.
+    ///
     /// # Errors
     ///
     /// [`Error::Storage`] when it cannot be written; then it may be tried again.

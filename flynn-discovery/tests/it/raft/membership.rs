@@ -213,7 +213,10 @@ async fn a_watch_goes_back_in_time_only_when_a_majority_confirms_the_older_state
     let config = RaftConfig::new("b", "test").with_request_timeout(timeout);
     let behind = start(config).await.unwrap();
     let mut watch = behind.watch_pages(&Prefix::root(), Some(Revision(1000)));
-    let early = tokio::time::timeout(4 * timeout, watch.next()).await;
+    // Nor is a new watcher told that the store is empty, by a member that has not joined yet.
+    let mut new = behind.watch_pages(&Prefix::root(), None);
+    let mut both = futures::stream::select(&mut watch, &mut new);
+    let early = tokio::time::timeout(4 * timeout, both.next()).await;
     assert!(early.is_err(), "{early:?}");
 
     // The store really is older than the watch, as after a restore.

@@ -384,6 +384,8 @@ impl<'a> Unpacker<'a> {
                     self.count_entry()?;
                     DirBuilder::new().mode(0o755).create(&path)?;
                     let Some(owner) = self.owner else { continue };
+                    // Whatever our umask is.
+                    fs::set_permissions(&path, Permissions::from_mode(0o755))?;
                     owner.give(&path, 0, 0)?;
                     // This directory hides the one in the lower layer, so it takes that one's owner and mode.
                     let inside = path.strip_prefix(self.root).unwrap_or(&path);

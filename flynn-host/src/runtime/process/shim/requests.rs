@@ -460,7 +460,7 @@ impl Shim {
         let _ = self.read_frames(reader, streams, stdin, signal, &mut is_mid_input);
         // The end of input is a frame, so a closed connection means that the client has left.
         queue.leave();
-        if is_mid_input && !streams.has_terminal {
+        if is_mid_input && streams.has_stdin && !streams.has_terminal {
             // At the end of its input, the client of a database would run the half statement that it has.
             signal(HANG_UP);
             thread::sleep(HANG_UP_GRACE);

@@ -35,7 +35,7 @@ use crate::{
 pub(super) struct Streams {
     pub(super) output: Output,
     pub(super) has_terminal: bool,
-    has_stdin: bool,
+    pub(super) has_stdin: bool,
     input: Mutex<Input>,
 }
 

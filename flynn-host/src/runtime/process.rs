@@ -469,9 +469,15 @@ impl ContainerRuntime for ProcessRuntime {
                 Ok(Some(status)) => ContainerState::Exited(status),
                 Ok(None) => match protocol::read::<Running>(&entry.path(), JOB) {
                     Ok(Some(running)) => ContainerState::Running(running.started),
+                    Err(e) if identity::is_shortage(&e) => {
+                        return Err(Error::file("read", entry.path().join(JOB), e));
+                    }
                     _ => ContainerState::Created,
                 },
                 Err(Error::UnknownJob { .. }) => continue,
+                Err(Error::File { what, path, source }) if identity::is_shortage(&source) => {
+                    return Err(Error::File { what, path, source });
+                }
                 Err(error) => {
                     // The supervisor deletes a created container and starts its job again. One bad record must not stop the list.
                     tracing::error!(job = %id, %error, "could not read a job's state, taking it for lost");

@@ -48,10 +48,8 @@ impl Identity {
     pub(super) fn try_is_alive(&self) -> io::Result<bool> {
         let stat = match fs::read(format!("/proc/{}/stat", self.pid)) {
             Ok(stat) => Stat::parse(&stat),
-            Err(error) => match Errno::from_io_error(&error) {
-                Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM) => return Err(error),
-                _ => None,
-            },
+            Err(error) if is_shortage(&error) => return Err(error),
+            Err(_) => None,
         };
         Ok(stat.is_some_and(|stat| {
             stat.start_ticks == self.start_ticks
@@ -133,6 +131,14 @@ pub(super) fn descendants(pid: u32) -> Vec<u32> {
         pending.extend(children.remove(&process).unwrap_or_default());
     }
     found
+}
+
+/// Did we lack a descriptor or memory? Such an error says nothing about the file.
+pub(super) fn is_shortage(error: &io::Error) -> bool {
+    matches!(
+        Errno::from_io_error(error),
+        Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM)
+    )
 }
 
 #[cfg(test)]

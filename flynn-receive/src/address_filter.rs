@@ -21,6 +21,8 @@ pub(crate) async fn check(url: &str) -> Result<String> {
     let Some(server) = uri
         .authority()
         .filter(|it| !it.as_str().contains(['@', '%']))
+        // In `--resolve`, these signs are commands, and curl would resolve the name itself.
+        .filter(|it| !it.host().starts_with(['-', '+', '*']))
     else {
         return Err(Error::refused(
             "the URL names no server: check its spelling",
@@ -88,6 +90,10 @@ mod tests {
                 check(&format!("http://{server}/a")).await.is_err(),
                 "{server}"
             );
+        }
+        for url in ["http://-x.localhost/a", "http://+x.localhost/a"] {
+            let why = check(url).await.unwrap_err().to_string();
+            assert!(why.contains("names no server"), "{why}");
         }
         assert_eq!(
             check("https://10.0.0.7/a").await.unwrap(),

@@ -2,7 +2,7 @@
 
 use std::{
     fs, io,
-    path::Path,
+    path::{Path, PathBuf},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -64,18 +64,37 @@ pub(crate) async fn keep(
     was: Option<Digest>,
     console: &Console,
 ) {
-    let file = scratch.join("cache-out.tgz");
-    let (dir, to) = (dir.to_owned(), file.clone());
-    let kept = match blocking(move || pack(&dir, &to, &Ignore::default(), MAX_CACHE_BYTES)).await {
-        Ok(packed) if was == Some(packed.sha256) => return,
-        Ok(packed) => upload(blobs, name, &file, packed).await,
-        Err(error) => Err(error),
-    };
-    if let Err(error) = kept {
+    if let Err(error) = store(blobs, name, dir, scratch, was, MAX_CACHE_BYTES).await {
         let why =
             format!("       The next build may be slower, because the cache is not kept: {error}");
         console.line(why).await;
     }
+}
+
+/// Empties a cache that has outgrown `limit`. Most tools only add to theirs, so the stored one would outgrow it in each build.
+async fn store(
+    blobs: &dyn BlobStore,
+    name: &BlobName,
+    dir: &Path,
+    scratch: &Path,
+    was: Option<Digest>,
+    limit: u64,
+) -> Result<()> {
+    let put = |dir: PathBuf| async move {
+        let file = scratch.join("cache-out.tgz");
+        let to = file.clone();
+        let packed = blocking(move || pack(&dir, &to, &Ignore::default(), limit)).await?;
+        if was == Some(packed.sha256) {
+            return Ok(());
+        }
+        upload(blobs, name, &file, packed).await
+    };
+    let stored = put(dir.to_owned()).await;
+    if matches!(stored, Err(Error::TooLarge { .. })) {
+        let empty = tempfile::tempdir_in(scratch).map_err(Error::storage("empty the cache"))?;
+        put(empty.path().to_owned()).await?;
+    }
+    stored
 }
 
 /// Sets the time of the files and directories below `dir`, and follows no link. [`unpack`] has bounded the depth.
@@ -123,5 +142,22 @@ mod tests {
             assert!(time_of(&to.join(path)) < pushed, "{path}");
         }
         assert_eq!(time_of(&source), pushed);
+    }
+
+    #[tokio::test]
+    async fn a_cache_that_has_grown_too_large_begins_anew() {
+        let scratch = tempfile::tempdir().unwrap();
+        let scratch = scratch.path();
+        let blobs = FsBlobStore::open(scratch.join("blobs")).await.unwrap();
+        let [from, to] = ["from", "to"].map(|name| scratch.join(name));
+        let name = name_of("app").unwrap();
+        fs::create_dir(&from).unwrap();
+        for (file, content, fits) in [("old", "", true), ("new", include_str!("cache.rs"), false)] {
+            fs::write(from.join(file), content).unwrap();
+            let stored = store(&blobs, &name, &from, scratch, None, 500).await;
+            assert_eq!(stored.is_ok(), fits, "{file}");
+        }
+        fetch(&blobs, &name, &to, scratch).await.unwrap();
+        assert_eq!(fs::read_dir(to).unwrap().count(), 0);
     }
 }

@@ -24,6 +24,18 @@ async fn a_front_end_is_built_with_the_apps_variables_and_served_as_a_site() {
     assert_eq!(page.unwrap(), "from the app");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_site_keeps_the_packages_for_its_procfile() {
+    let mut app = Workshop::new();
+    let package = r#"{"scripts": {"build": "mkdir dist && touch dist/index.html"}, "dependencies": {"db": "file:db"}}"#;
+    app.file("package.json", package)
+        .file("db/package.json", r#"{"name": "db", "version": "1.0.0"}"#)
+        .file("Procfile", "release: node migrate.js\n");
+    let built = app.build().await.unwrap();
+    assert_eq!(built.processes["web"], ".flynn/static-server");
+    assert!(app.unpack().path().join("node_modules/db").exists());
+}
+
 #[test]
 fn a_start_script_that_runs_a_server_is_not_taken_for_a_site() {
     for (start, web) in [

@@ -23,6 +23,21 @@ fn a_python_script_does_not_make_an_app_of_node_or_go_one_of_python() {
     }
 }
 
+#[test]
+fn a_python_script_that_is_a_worker_is_not_guessed_to_be_the_server() {
+    for (procfile, has_web) in [
+        ("worker: python main.py\n", false),
+        ("bot:python3 -u ./main.py\r\n", false),
+        ("worker: python main.py work\n", true),
+        ("# worker: python main.py\n", true),
+    ] {
+        let app = Workshop::new();
+        app.file("main.py", "").file("Procfile", procfile);
+        let said = said_by("python/bin/release", &app);
+        assert_eq!(said.contains("web:"), has_web, "{procfile}: {said}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_server_of_a_python_app_is_guessed_from_what_is_installed() {
     let mut workshop = Workshop::new();

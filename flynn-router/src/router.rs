@@ -185,7 +185,8 @@ impl Builder {
     }
 
     /// Serves TCP and UDP routes, each on its port of `ip`. Routes whose port `may_bind` refuses are left out, so that other
-    /// programs can use those ports. Default: these routes are not served.
+    /// programs can use those ports. For UDP, name one address: with `0.0.0.0`, answers may leave from another one.
+    /// Default: these routes are not served.
     #[must_use]
     pub fn with_tcp_routes(mut self, ip: IpAddr, may_bind: fn(u16) -> bool) -> Self {
         self.tcp = Some(PortAddrs { ip, may_bind });

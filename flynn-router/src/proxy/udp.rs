@@ -173,6 +173,7 @@ async fn carry(
                 answer = receive(&backend, to.port(), answers) => {
                     // If that fails, the client is gone, and the backend has done its part.
                     let _ = socket.send_to(&answer?, client).await;
+                    endpoint.health().accepted();
                     Ok(true)
                 }
             }

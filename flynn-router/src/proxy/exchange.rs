@@ -214,6 +214,10 @@ impl Exchange {
             .and_then(|it| it.open_requests.try_add(free));
         let routed = match (challenge, target.as_deref()) {
             (Some(proof), _) => Err(HttpAnswer::new(200, &*proof)),
+            _ if self.is_misdirected() => Err(HttpAnswer::new(
+                421,
+                "this host needs a connection of its own",
+            )),
             (None, None) => Err(self.no_route()),
             (None, Some(_)) if may_reach_guarded_route => {
                 let why = "apps disagree on what this path is: write it without `..`, `\\`, `//` and needless escapes";
@@ -255,6 +259,13 @@ impl Exchange {
         let mut others = table.in_doubt(&self.host, path).into_iter();
         let is_doubtful = others.any(|it| it.is_guarded && !Arc::ptr_eq(it, chosen));
         (Some(Arc::clone(chosen)), is_doubtful)
+    }
+
+    /// Have we decrypted a request for the host of a TLS route? Browsers use one connection for all hosts of a certificate.
+    fn is_misdirected(&self) -> bool {
+        self.peer.scheme == "https"
+            && (self.proxy.tls.load().as_ref())
+                .is_some_and(|it| it.lookup(&self.host, "/").is_some())
     }
 
     /// Answers a request that cannot be parsed. The connection ends, because the start of the next request is unknown.

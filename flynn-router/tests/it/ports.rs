@@ -258,6 +258,9 @@ async fn a_connection_of_a_tls_route_is_decrypted_by_its_backend_only() {
     ] {
         assert_eq!(ca.curl(https, &[], url).await.unwrap(), answer);
     }
+    let reused = ["-H", "Host: db.test", "--write-out", "%{http_code}"];
+    let answer = ca.curl(https, &reused, "https://a.test/").await.unwrap();
+    assert!(answer.ends_with("421"), "{answer}");
     assert_eq!(stage.get("db.test", "/").await, (200, "router".to_owned()));
 }
 

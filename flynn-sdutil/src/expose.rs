@@ -65,9 +65,10 @@ pub async fn expose(
             signal = signals.end() => return Ok(128 + u8::try_from(signal as i32).unwrap_or(0)),
         };
         let mut process = program.start(&env)?;
-        match supervise(&mut process, &mut leaders, signals).await? {
-            Some(status) => return Ok(status),
-            None => {
+        match supervise(&mut process, &mut leaders, signals).await {
+            Ok(Some(status)) => return Ok(status),
+            Err(error) => return process.stop().await.and(Err(error)),
+            Ok(None) => {
                 tracing::warn!(
                     "a service has lost its leader; stopping the program until there is one"
                 );

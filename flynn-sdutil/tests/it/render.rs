@@ -320,6 +320,8 @@ async fn jobs_come_and_go(
         ("SHOP.test:80", "/", 200, "four"),
         // Only the router keeps its rules.
         ("shop.test", "/admin", 404, "no route leads here"),
+        ("shop.test.", "/admin", 404, "no route leads here"),
+        ("shop.test.:x", "/admin", 404, "no route leads here"),
         ("shop.test", "/%61dmin", 404, "no route leads here"),
         ("shop.test", "/ad%6Din", 404, "no route leads here"),
         ("shop.test", "/admin%2fx", 404, "no route leads here"),

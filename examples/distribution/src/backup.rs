@@ -201,6 +201,8 @@ async fn write<W: Write + Send>(
 ) -> Result<(W, Summary)> {
     let started = Instant::now();
     let state = operator.state().await?;
+    // The store still lacks the apps' counts and crons then.
+    crate::bootstrap::refuse_during_restore(operator).await?;
     let mut store = read_store(operator).await?;
     // The running platform cannot use these either, so the backup lacks nothing that works.
     let unusable = [

@@ -214,7 +214,7 @@ async fn warn_of_two_servers(operator: &Operator) {
 /// Fails if a restore has not finished: the next restore would take the platform for its own remains, and replace it.
 ///
 /// A store that does not answer yet is no failure, since the first step waits for it. So ask before each step.
-async fn refuse_during_restore(operator: &Operator) -> Result<()> {
+pub(crate) async fn refuse_during_restore(operator: &Operator) -> Result<()> {
     let restoring = operator.backend().get(&Key::parse(RESTORING)?).await;
     ensure!(
         !matches!(restoring, Ok(Some(_))),

@@ -116,6 +116,7 @@ fn a_restore_starts_no_app_before_each_server_has_the_blobs() -> Result<()> {
     refused(&restore.output()?, &why)?;
     let bootstrap = new.bed.bootstrap().output()?;
     refused(&bootstrap, &["a restore has not finished"])?;
+    refused(&back_up(&new, "half")?, &["a restore has not finished"])?;
     fs::remove_dir_all(&blob)?;
     checked(restore.output()?, "restore")?;
     ensure!(blob.is_file(), "the last server lacks the blob");

@@ -14,7 +14,7 @@ use flynn_controller::{
     Error, Platform,
     bootstrap::{Bootstrap, Step},
     model::{App, Release, ScaleRequest},
-    reconcile::{META_APP, META_RELEASE},
+    reconcile::{META_APP, META_RELEASE, OWNER},
 };
 use flynn_discovery::{Identity, Lock, backend::Key, cli::output::note};
 use flynn_host::operator::Operator;
@@ -414,6 +414,8 @@ async fn until_replaced(operator: &Operator, app: &App) -> Result<()> {
 fn jobs_of<'s>(state: &'s ClusterState, app: &App) -> impl Iterator<Item = (&'s Job, bool)> {
     let is_its = |job: &&Arc<Job>| {
         job.spec.metadata.get(META_APP) == Some(&app.id) && !job.status.phase.is_final()
+            // No restart replaces a one-off job.
+ && state.group(&job.group).is_none_or(|it| it.owner == OWNER)
     };
     let with_age = |job: &'s Arc<Job>| {
         let host = state.host(&job.host).and_then(|known| known.host.began_ms);

@@ -195,6 +195,9 @@ async fn copy_blobs(operator: &Operator, host: &HostId) -> Result<bool> {
     // A daemon that has just stopped is still registered.
     let answer = timeout(PATIENCE, server.store.list(ListOptions::prefix("slugs/"))).await;
     if !matches!(answer, Ok(Ok(_))) {
+        note(
+            "It does not list its blobs, so none are copied. If its daemon still runs, interrupt this command and type it again.",
+        );
         return Ok(false);
     }
     note("The other servers get its blobs. Do not stop it yet.");

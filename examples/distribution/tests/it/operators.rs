@@ -140,6 +140,13 @@ fn the_cell_is_shown_without_secrets_and_only_to_operators(cluster: &Cluster) ->
     let mut nobody = Command::new("curl");
     nobody.args(["-sSk", &format!("https://{}:1113/cell", host.addr)]);
     says(&said(nobody)?, &["401"])?;
+    // Parts of the platform renew their certificates without showing one. If they could not, they would fail only after 30 days.
+    let mut renewal = Command::new("curl");
+    let signed = std::fs::read_to_string(host.data_dir.join("certificate.pem"))?;
+    let begin = signed.find("-----BEGIN CERTIFICATE").context("it is PEM")?;
+    renewal.args(["-sSk", &format!("https://{}:1111/renew", host.addr)]);
+    renewal.args(["--json", &serde_json::to_string(&signed[begin..])?]);
+    says(&said(renewal)?, &["403", "runs no part of the platform"])?;
     let mut other_host = curl(host, "/cell");
     other_host
         .arg("--cert")

@@ -478,7 +478,7 @@ pub(crate) enum VolumeCommand {
         #[arg(long)]
         host: Option<String>,
     },
-    /// Move a volume to another host, without its content. It is empty there, unless it was on that host before.
+    /// Move a volume, and all others of its process type, to another host. They are empty there, unless they were on that host before.
     #[command(allow_missing_positional = true)]
     Move {
         #[command(flatten)]

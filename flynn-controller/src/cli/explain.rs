@@ -504,7 +504,7 @@ impl Facts<'_> {
         let too_few = format!("{name} has too few jobs: {}", sentence(why));
         let is_lost = |volume: &&Volume| {
             let is_used = volume.job_type == name && volume.decommissioned_at.is_none();
-            is_used && volume.host_error.is_some()
+            is_used && matches!(&volume.host_error, Some(it) if it.ends_with("is down"))
         };
         if let Some(volume) = self.volumes.iter().find(is_lost) {
             let cause = format!(

@@ -59,20 +59,22 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
         }
         VolumeCommand::Move { volume, host, yes } => {
             let (before, id) = find(&client, &app, &volume, true).await?;
-            let path = volume.path;
+            let mut moving = client.volumes(&app.name).await?;
+            moving.retain(|it| it.job_type == before.job_type && it.decommissioned_at.is_none());
+            let paths = Vec::from_iter(moving.iter().map(|it| &*it.path)).join(" and ");
             context.confirm(
                 &format!(
-                    "On another host, {path} begins empty, or as it was there last. What it holds now stays where it is. Move it?"
+                    "On another host, {paths} will be empty, or hold what was there last. The present content is not copied. Move {paths}?"
                 ),
                 yes,
             )?;
             let host = host.unwrap_or_default();
             let volume = client.move_volume(&app.name, &id, &host).await?;
             let text = format!(
-                "All jobs of {} run on {} now. What {path} held {}.",
+                "All jobs of {} run on {} now. {}",
                 volume.job_type,
                 volume.host_id,
-                left_behind(&before)
+                Vec::from_iter(moving.iter().map(left_behind)).join(" ")
             );
             (volume, text)
         }
@@ -145,9 +147,10 @@ fn half_done(app: &App, volume: &Volume) -> String {
 
 /// What became of the content of a volume that was moved, by its state before.
 fn left_behind(before: &Volume) -> String {
+    let path = &before.path;
     match &before.host_error {
-        Some(error) => format!("was not copied, and may be lost ({error})"),
-        None => format!("is still on {}", before.host_id),
+        Some(error) => format!("What {path} held was not copied, and may be lost ({error})."),
+        None => format!("What {path} held is still on {}.", before.host_id),
     }
 }
 
@@ -315,13 +318,14 @@ mod tests {
     fn a_move_promises_no_data_on_a_host_that_is_gone() {
         let mut before = Volume {
             host_id: "server3".to_owned(),
+            path: "/data".to_owned(),
             ..Volume::default()
         };
-        assert_eq!(left_behind(&before), "is still on server3");
+        assert_eq!(left_behind(&before), "What /data held is still on server3.");
         before.host_error = Some("server3 is down".to_owned());
         assert_eq!(
             left_behind(&before),
-            "was not copied, and may be lost (server3 is down)"
+            "What /data held was not copied, and may be lost (server3 is down)."
         );
     }
 }

@@ -74,3 +74,16 @@ async fn a_path_that_fits_a_removed_volume_and_one_in_use_purges_neither() {
         assert!(told.contains(&listed), "{told}");
     }
 }
+
+#[tokio::test]
+async fn a_move_names_all_volumes_that_it_empties() {
+    let mut world = World::with_hosts(2).await;
+    world.blog(0).await;
+    let user = world.user().await;
+    user.says("-a blog volume add web /data").await;
+    user.says("-a blog volume add web /uploads").await;
+    let said = user.says("-a blog volume move /data -y").await;
+    for part in ["What /data held", "What /uploads held"] {
+        assert!(said.contains(part), "{said}");
+    }
+}

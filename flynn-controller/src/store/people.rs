@@ -5,7 +5,7 @@ use std::{net::IpAddr, sync::Arc};
 
 use flynn_discovery::backend::Key;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::{
     Store, Txn,
@@ -46,15 +46,25 @@ pub(crate) struct TokenRecord {
 impl AccountRecord {
     /// What the audit log may say of it.
     fn audited(&self) -> Value {
-        let roles = self.account.grants.iter();
-        let roles = roles.map(|grant| (grant.place.to_string(), json!(grant.role)));
+        let mut roles = Map::new();
+        for grant in &self.account.grants {
+            let mut place = grant.place.to_string();
+            // A deleted app may have had the same name. Each role must show here, or its loss ends no stream.
+            if roles.contains_key(&place) {
+                place = format!(
+                    "{place} ({})",
+                    grant.place.app.as_deref().unwrap_or_default()
+                );
+            }
+            roles.insert(place, json!(grant.role));
+        }
         let tokens = self.tokens.iter().chain(&self.invitation).map(|it| {
             let scope = it.token.scope.iter().map(|scope| format!(", as {scope}"));
             let told = format!("{}{}", it.token.name, scope.collect::<String>());
             (it.token.id.clone(), json!(told))
         });
         json!({
-            "role": Value::Object(roles.collect()),
+            "role": roles,
             "token": Value::Object(tokens.collect()),
         })
     }

@@ -11,7 +11,7 @@ use std::{
 };
 
 use axum::http::{StatusCode, header};
-use flynn_controller::model::App;
+use flynn_controller::model::{App, EventKind, EventQuery};
 use flynn_discovery::backend::{Condition, Prefix, list_all};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
@@ -90,6 +90,24 @@ async fn a_role_for_a_deleted_app_is_revoked() {
     );
     assert!(!eve.is_told("restore shop").await.contains("Restored"));
     assert!(world.platform.app("shop").await.is_err());
+}
+
+/// That event ends the person's terminals and streams.
+#[tokio::test]
+async fn a_revoke_makes_an_event_although_a_deleted_app_had_the_same_name() {
+    let mut world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let root = world.user().await;
+    root.says("create shop").await;
+    root.says("-a shop user invite eve developer").await;
+    root.says("-a shop delete -y").await;
+    root.says("create shop").await;
+    root.says("-a shop user grant eve developer").await;
+    let query = EventQuery::default().only(&[EventKind::Access]);
+    let events = async || world.store().events(&query).await.unwrap().len();
+    let before = events().await;
+    root.says("-a shop user revoke eve").await;
+    assert_eq!(events().await, before + 1);
 }
 
 #[tokio::test]

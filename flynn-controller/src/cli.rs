@@ -176,6 +176,13 @@ fn misplaced_option(typed: &[OsString], mut matches: &ArgMatches) -> Option<Stri
             "{option} {remote} {consequence}: type `flynn -a {remote} …`"
         ));
     }
+    if !is_typed("cluster")
+        && let Some((option, cluster)) = misplaced_cluster(&args)
+    {
+        return Some(format!(
+            "{option} {cluster} {consequence}: type `flynn -c {cluster} …`"
+        ));
+    }
     let names = args.iter().filter(|_| is_cron);
     let mut names = names.filter_map(|arg| arg.strip_prefix("--")?.split('=').next());
     let name = names.find(|name| ["name", "zone", "overlap"].contains(name) && !is_typed(name))?;
@@ -203,12 +210,26 @@ fn misplaced_app<'a>(args: &[&'a str]) -> Option<&'a str> {
 
 /// An option with which Heroku chooses the app, and its value, if that is the name of a git remote.
 fn misplaced_remote<'a>(args: &[&'a str]) -> Option<(&'a str, &'a str)> {
-    let apart = args.windows(2).map(|pair| (pair[0], pair[1]));
-    let joined = args.iter().copied().filter_map(|arg| arg.split_once('='));
-    apart.chain(joined).find(|&(option, value)| {
+    options_in(args).find(|&(option, value)| {
         matches!(option, "-a" | "--app" | "-r" | "--remote")
             && git_remotes().iter().any(|(name, _)| name == value)
     })
+}
+
+/// An option that chooses the cluster, and its value, if that names one of the user's several clusters.
+fn misplaced_cluster<'a>(args: &[&'a str]) -> Option<(&'a str, &'a str)> {
+    let clusters = config::Config::of_user(None).ok()?.clusters;
+    options_in(args).find(|&(option, value)| {
+        matches!(option, "-c" | "--cluster")
+            && clusters.len() > 1
+            && clusters.iter().any(|it| it.name == value)
+    })
+}
+
+/// All pairs that may be an option and its value.
+fn options_in<'a>(args: &[&'a str]) -> impl Iterator<Item = (&'a str, &'a str)> {
+    let apart = args.windows(2).map(|pair| (pair[0], pair[1]));
+    apart.chain(args.iter().copied().filter_map(|arg| arg.split_once('=')))
 }
 
 /// Commands of other platforms, and ours that do the same.

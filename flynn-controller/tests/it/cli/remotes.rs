@@ -52,7 +52,13 @@ async fn a_remote_does_not_get_the_name_of_another_app() {
 async fn a_remote_that_is_named_after_a_command_to_run_is_not_taken_for_its_argument() {
     let mut world = World::with_hosts(0).await;
     let user = in_shop(&mut world).await;
+    user.says("cluster add -f other example.com key --git-url ssh://other")
+        .await;
     for (args, is_refused) in [
+        ("run ./reset -c other", true),
+        ("redis cli flushdb --cluster=other", true),
+        ("run sh -c true", false),
+        ("-c test run ./reset -c other", false),
         ("run ./reset -r live_eu", true),
         ("run ./reset --remote=live_eu", true),
         ("run ./reset --app live_eu --force", true),

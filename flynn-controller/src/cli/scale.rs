@@ -12,7 +12,6 @@ use tokio::time::{Instant, timeout};
 use super::{
     args::{ScaleArgs, ShareArgs},
     context::{Context, release},
-    explain::jobs_of,
     output::{Format, note, table},
     release::process_of,
 };
@@ -136,8 +135,11 @@ pub(super) async fn scale(
                 if let Some(line) = report.line(&job).filter(|_| is_told) {
                     note(&line);
                 }
+                let is_restarted = request.restart.contains(&job.process_type)
+                    && before.iter().any(|old| old.uuid == job.uuid);
                 ensure!(
-                    job.state != JobState::Crashed
+                    is_restarted
+                        || job.state != JobState::Crashed
                         || job.restarts.unwrap_or(0) < RESTARTS
                         || !request.concerns(&job.process_type),
                     "the change is made, but {} keeps crashing ({}); `flynn -a {} log` shows what it wrote",
@@ -163,20 +165,12 @@ pub(super) async fn scale(
                     });
                     ensure!(is_kept, "another scale of {} replaced this one", app.name);
                     if done.state == ScaleState::Complete {
-                        // The later one has not waited for our types if they fail.
-                        let jobs = client.jobs(&app.name).await?;
-                        for name in watched.keys().filter(|name| !done.concerns(name)) {
-                            let jobs = jobs_of(&jobs, &request.release, name);
-                            ensure!(
-                                jobs.iter().all(|job| matches!(
-                                    job.state,
-                                    JobState::Up | JobState::Stopping
-                                )),
-                                "the change is made, but not all jobs of {name} are up; `flynn -a {} ps` shows why",
-                                app.name
-                            );
+                        if watched.keys().all(|name| done.concerns(name)) {
+                            return Ok(done);
                         }
-                        return Ok(done);
+                        // It has not waited for our types if they fail. A request without counts waits for all.
+                        let all = ScaleRequest::to(&app.id, &request.release, Counts::new());
+                        client.scale(&all).await?;
                     }
                     is_replaced = true;
                 }

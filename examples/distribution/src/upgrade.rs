@@ -412,10 +412,11 @@ async fn until_replaced(operator: &Operator, app: &App) -> Result<()> {
 
 /// An app's jobs that have not ended; and whether each began before its host's daemon did, so with programs of another release.
 fn jobs_of<'s>(state: &'s ClusterState, app: &App) -> impl Iterator<Item = (&'s Job, bool)> {
+    // Without one-off jobs, which no restart replaces.
     let is_its = |job: &&Arc<Job>| {
-        job.spec.metadata.get(META_APP) == Some(&app.id) && !job.status.phase.is_final()
-            // No restart replaces a one-off job.
- && state.group(&job.group).is_none_or(|it| it.owner == OWNER)
+        job.spec.metadata.get(META_APP) == Some(&app.id)
+            && !job.status.phase.is_final()
+            && state.group(&job.group).is_none_or(|it| it.owner == OWNER)
     };
     let with_age = |job: &'s Arc<Job>| {
         let host = state.host(&job.host).and_then(|known| known.host.began_ms);

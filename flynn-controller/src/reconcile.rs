@@ -210,6 +210,7 @@ fn deployment_groups(catalog: &Catalog, record: &DeploymentRecord) -> Option<Vec
             // A quota counts only its limit of memory, so it reserves little and serves nothing.
             reserve_little(&mut spec);
             spec.ports.clear();
+            group.lineage = None;
             group.kind = GroupKind::Batch {
                 count: 1,
                 retries: 0,
@@ -316,11 +317,11 @@ pub(crate) fn group(
     }
     // A restart or a change of a volume is no deployment, but must not give the volume to two jobs either.
     let strategy = DeployStrategy::named(&app.strategy, None);
-    let stops_first = matches!(strategy, Some(DeployStrategy::OneDownOneUp))
-        && count == 1
-        && volumes_of(volumes, name).next().is_some();
+    let leaves_gap = matches!(strategy, Some(DeployStrategy::OneDownOneUp));
+    let stops_first = leaves_gap && count == 1 && volumes_of(volumes, name).next().is_some();
     Ok(Some(Group {
         stops_first,
+        lineage: leaves_gap.then(|| format!("{}.{name}", app.id)),
         priority: priority(app),
         scheduler: process.scheduler.clone(),
         owner: OWNER.to_owned(),

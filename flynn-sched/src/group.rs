@@ -32,6 +32,11 @@ pub struct Group {
     /// Jobs on a draining host move as usual. The old jobs keep running while every suitable host is draining, lost or unhealthy.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stops_first: bool,
+    /// A name shared by groups that replace each other, such as the releases of one program. When one of their jobs ends, its room
+    /// is kept for them: for [`VACANCY`](Self::VACANCY), and as long as one of their jobs waits. Only a more important group may
+    /// take it. A scheduler that starts meanwhile does not know of that room.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lineage: Option<String>,
     /// How long it is kept once it is complete (see [`GroupStatus::is_complete`]); then its scheduler removes it and its
     /// jobs. `None`: until its writer removes it.
     #[serde(
@@ -57,6 +62,8 @@ fn default_priority() -> u8 {
 impl Group {
     /// Default of [`priority`](Self::priority).
     pub const PRIORITY: u8 = 50;
+    /// How long the room of a job is kept for its [`lineage`](Self::lineage).
+    pub const VACANCY: Duration = Duration::from_secs(20);
 
     /// A group with defaults for all other fields.
     ///
@@ -75,6 +82,7 @@ impl Group {
             priority: Self::PRIORITY,
             max_unavailable: None,
             stops_first: false,
+            lineage: None,
             keep: None,
             scheduler: None,
             owner: String::new(),

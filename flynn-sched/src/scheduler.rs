@@ -14,6 +14,7 @@ mod rebalance;
 mod replicas;
 mod roster;
 mod service;
+mod vacancies;
 
 use std::fmt;
 

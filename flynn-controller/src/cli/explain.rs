@@ -224,7 +224,7 @@ pub(super) fn deployment_problem(
     let new = name_in(releases, &deployment.new_release);
     let is_empty = |id: &String| releases.iter().any(|it| it.id == *id && !it.has_code());
     let present = match app.release.as_ref().filter(|id| !is_empty(id)) {
-        Some(id) => format!("{} still serves.", name_in(releases, id)),
+        Some(id) => format!("{} is still the current release.", name_in(releases, id)),
         None => "Nothing of the app is running.".to_owned(),
     };
     let name = &app.name;

@@ -431,6 +431,7 @@ fn foreign() -> BTreeMap<GroupId, Arc<Group>> {
                 priority: 50,
                 max_unavailable: None,
                 stops_first: false,
+                lineage: None,
                 keep: None,
                 scheduler: None,
                 owner: owner.to_owned(),

@@ -653,3 +653,27 @@ async fn a_release_that_was_scaled_before_its_deployment_must_be_up_too() {
     assert_eq!(events.last().unwrap().status, DeploymentStatus::Failed);
     world.until_up(&first, "web", 2).await;
 }
+
+#[tokio::test]
+async fn one_down_one_up_keeps_its_room_on_a_full_host() {
+    let world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let (app, first) = running(&world, "one-down-one-up", 1).await;
+    // Another job waits for the whole host.
+    let state = world.cluster.snapshot().await.unwrap();
+    let mut other = (**state.groups().next().unwrap()).clone();
+    other.id = flynn_sched::GroupId::parse("0").unwrap();
+    (other.owner, other.lineage) = ("test".to_owned(), None);
+    Arc::make_mut(&mut other.spec).request = state.hosts().next().unwrap().host.capacity;
+    let id = other.id.clone();
+    let put = flynn_sched::Transaction::on(&state).put_group(other);
+    world.cluster.commit(put).await.unwrap();
+    let waits = |state: &flynn_sched::ClusterState| state.group_status(&id).is_some();
+    world.until("the other job waits", waits).await;
+
+    let (_, failing) = deploys(&world, &app, "crash").await;
+    ended(world.store(), &failing).await;
+    world.until_up(&first, "web", 1).await;
+    let (next, _) = deploys(&world, &app, "ok").await;
+    world.until_up(&next, "web", 1).await;
+}

@@ -10,7 +10,7 @@ use imbl::ordmap::DiffItem;
 use crate::{
     ClusterState, Group, GroupId, GroupKind, Scheduler, Transaction,
     placement::{Board, Need, obstacle},
-    scheduler::{Proposal, SeededIds},
+    scheduler::{Proposal, SeededIds, vacancies::Vacancies},
     state::HostState,
 };
 
@@ -33,6 +33,7 @@ pub struct Agenda {
     /// When the scheduler itself wishes to be called.
     wake_at_ms: Option<u64>,
     board: Option<Board>,
+    vacancies: Vacancies,
 }
 
 impl Agenda {
@@ -45,7 +46,10 @@ impl Agenda {
         ids: &mut SeededIds,
     ) -> Vec<Transaction> {
         let is_called = self.seen.is_none() || self.wake_at_ms.is_some_and(|at| at <= now_ms);
-        let due = self.due(cell, now_ms);
+        let mut due = self.due(cell, now_ms);
+        if self.vacancies.look(cell, &due, now_ms) {
+            due.append(&mut self.blocked);
+        }
         self.seen = Some(cell.clone());
         let (mut groups, mut gone): (Vec<Arc<Group>>, Vec<GroupId>) = (Vec::new(), Vec::new());
         for id in due {
@@ -68,7 +72,9 @@ impl Agenda {
             None => Board::of(cell),
         };
         let mut proposal = Proposal::new(cell, now_ms, ids, (groups, gone), board);
+        proposal.vacancies = std::mem::take(&mut self.vacancies);
         scheduler.schedule(cell, &mut proposal);
+        self.vacancies = std::mem::take(&mut proposal.vacancies);
         proposal.clear_orphans();
         self.blocked.append(&mut proposal.blocked);
         for (id, ms) in std::mem::take(&mut proposal.wakes) {
@@ -86,7 +92,8 @@ impl Agenda {
     #[must_use]
     pub fn wakes_at(&self) -> Option<u64> {
         let first = self.times.first().map(|(ms, _)| *ms);
-        first.into_iter().chain(self.wake_at_ms).min()
+        let all = [first, self.wake_at_ms, self.vacancies.next_end_ms()];
+        all.into_iter().flatten().min()
     }
 
     /// Keeps only the earliest time of a group: at that look the scheduler asks for the next one. With more entries, each

@@ -10,7 +10,7 @@ use crate::{
     ClusterState, Eviction, Group, GroupId, GroupStatus, HostId, Job, JobId, Placer, Transaction,
     clock::millis,
     placement::{Board, Need, obstacle},
-    scheduler::{SeededIds, preemption::Budgets},
+    scheduler::{SeededIds, preemption::Budgets, vacancies::Vacancies},
     transaction::Change,
 };
 
@@ -37,6 +37,7 @@ pub struct Proposal<'a> {
     /// Jobs that were told to make room.
     pub(super) stopped: BTreeSet<JobId>,
     pub(super) budgets: Budgets,
+    pub(super) vacancies: Vacancies,
     /// Groups that lack room.
     pub(super) blocked: BTreeSet<GroupId>,
     /// When groups are to be looked at again.
@@ -72,6 +73,7 @@ impl<'a> Proposal<'a> {
             noted: BTreeSet::new(),
             stopped: BTreeSet::new(),
             budgets: Budgets::default(),
+            vacancies: Vacancies::default(),
             blocked: BTreeSet::new(),
             wakes: BTreeMap::new(),
             wake_at_ms: None,
@@ -119,6 +121,7 @@ impl<'a> Proposal<'a> {
 
     /// As [`start`](Self::start), for jobs that need each other: all of them start, or none. Returns whether they do.
     pub fn start_all(&mut self, group: &Group, count: usize, placer: &Placer) -> bool {
+        self.vacancies.keep_from(group, &mut self.board);
         let need = Need::of(group);
         let hosts = (0..count).map_while(|_| placer.place(&need, &mut self.board));
         let hosts: Vec<HostId> = hosts.collect();
@@ -155,6 +158,7 @@ impl<'a> Proposal<'a> {
 
     /// Places and starts one job of the group, as this attempt of a batch; `false` if there is no room.
     pub(super) fn start_one(&mut self, group: &Group, placer: &Placer, attempt: u32) -> bool {
+        self.vacancies.keep_from(group, &mut self.board);
         let Some(host) = placer.place(&Need::of(group), &mut self.board) else {
             return false;
         };
@@ -168,6 +172,7 @@ impl<'a> Proposal<'a> {
 
     /// Starts one job of the group on this host, if there is room.
     pub(super) fn start_on(&mut self, group: &Group, host: &HostId) -> bool {
+        self.vacancies.keep_from(group, &mut self.board);
         let is_able = self.has_room_on(group, host);
         if is_able {
             self.board.claim(host, &group.id, &group.spec);

@@ -57,6 +57,7 @@ pub(crate) fn group(id: &str, kind: GroupKind, memory_mib: u64) -> Group {
         priority: 50,
         max_unavailable: None,
         stops_first: false,
+        lineage: None,
         keep: None,
         scheduler: None,
         owner: "test".to_owned(),

@@ -14,6 +14,7 @@ mod drivers;
 mod fixture;
 mod gangs;
 mod leaving;
+mod lineages;
 mod multitudes;
 mod omni;
 mod own;

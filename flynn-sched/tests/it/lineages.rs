@@ -1,0 +1,128 @@
+//! On a full host, the room of a job is kept for its successor.
+
+use flynn_sched::{
+    ClusterState, Group, GroupKind, Phase, Transaction,
+    scheduler::{Agenda, SeededIds, ServiceScheduler},
+};
+
+use crate::fixture::{group, group_id, host, phase};
+
+const ONE: GroupKind = GroupKind::Service { count: 1 };
+
+struct Cell {
+    state: ClusterState,
+    agenda: Agenda,
+    ids: SeededIds,
+    now_ms: u64,
+}
+
+fn release(id: &str, memory_mib: u64) -> Group {
+    Group {
+        lineage: Some("web".to_owned()),
+        ..group(id, ONE, memory_mib)
+    }
+}
+
+impl Cell {
+    /// `v1` fills the only host, and `other` waits. Its name sorts first.
+    fn full() -> Self {
+        let mut cell = Self {
+            state: ClusterState::default()
+                .host_joined(host("a", 10), 0)
+                .unwrap(),
+            agenda: Agenda::default(),
+            ids: SeededIds::new(1),
+            now_ms: 60_000,
+        };
+        cell.put(release("v1", 10));
+        cell.put(group("other", ONE, 10));
+        cell
+    }
+
+    fn put(&mut self, group: Group) {
+        self.apply(&Transaction::on(&self.state).put_group(group));
+        self.pass(1);
+    }
+
+    fn remove(&mut self, id: &str) {
+        self.apply(&Transaction::on(&self.state).remove_group(group_id(id)));
+        self.pass(1);
+    }
+
+    fn apply(&mut self, transaction: &Transaction) {
+        self.state = self.state.apply(transaction).unwrap().state;
+    }
+
+    /// Schedules for so many seconds. Jobs stop at once.
+    fn pass(&mut self, seconds: u64) {
+        for _ in 0..seconds * 10 {
+            self.now_ms += 100;
+            let (agenda, scheduler) = (&mut self.agenda, &mut ServiceScheduler::new());
+            for proposed in agenda.round(scheduler, &self.state, self.now_ms, &mut self.ids) {
+                self.apply(&proposed);
+            }
+            for job in self.state.clone().jobs().filter(|job| job.is_stopping) {
+                let ended = vec![(job.id.clone(), phase(Phase::Done))];
+                self.state = self.state.reported(&job.host, ended);
+            }
+        }
+    }
+
+    fn running(&self) -> Vec<&str> {
+        let live = self.state.jobs().filter(|job| !job.status.phase.is_final());
+        live.map(|job| job.group.as_str()).collect()
+    }
+}
+
+#[test]
+fn a_successor_gets_the_room_and_others_get_what_it_leaves() {
+    let mut cell = Cell::full();
+    cell.put(group("other", ONE, 4));
+    cell.remove("v1");
+    cell.pass(10);
+    assert!(cell.running().is_empty());
+    cell.put(release("v2", 6));
+    assert_eq!(cell.running().len(), 2);
+}
+
+#[test]
+fn a_group_that_stops_first_gets_its_room_back() {
+    let mut cell = Cell::full();
+    cell.put(Group {
+        stops_first: true,
+        ..release("v1", 9)
+    });
+    assert_eq!(cell.running(), ["v1"]);
+}
+
+#[test]
+fn the_room_stays_while_a_successor_waits_that_does_not_fit() {
+    let mut cell = Cell::full();
+    cell.remove("v1");
+    cell.put(release("v2", 11));
+    cell.pass(120);
+    cell.remove("v2");
+    cell.put(release("v1", 10));
+    assert_eq!(cell.running(), ["v1"]);
+}
+
+#[test]
+fn without_a_successor_others_get_the_room() {
+    let mut cell = Cell::full();
+    cell.remove("v1");
+    let seconds = Group::VACANCY.as_secs();
+    assert!(cell.agenda.wakes_at().unwrap() <= cell.now_ms + seconds * 1000);
+    cell.pass(seconds);
+    assert_eq!(cell.running(), ["other"]);
+}
+
+#[test]
+fn a_more_important_group_does_not_wait() {
+    let mut cell = Cell::full();
+    cell.remove("v1");
+    cell.put(Group {
+        priority: 90,
+        ..group("router", ONE, 10)
+    });
+    assert_eq!(cell.running(), ["router"]);
+}

@@ -112,11 +112,15 @@ fn schedule(
     let next_ms = known.last_run_ms.and_then(|ms| timetable.next_after(ms));
     let is_overdue = next_ms.is_some_and(|ms| ms <= now_ms);
     let is_held = is_full(cron, active) && (cron.overlap == Overlap::Allow || is_overdue);
+    let mut open = runs.iter().filter(|run| !run.is_complete);
+    let waits = open.find_map(|run| cell.group_status(&run.group.id)?.blocked.as_ref());
     let status_at = |decided_ms, last_run_ms| GroupStatus {
-        blocked: is_held.then(|| match active {
-            1 => "an earlier run has not ended, so no other begins".to_owned(),
-            _ => format!("{active} runs have not ended, so no other begins"),
-        }),
+        blocked: match (waits, active) {
+            (Some(why), _) => Some(format!("a run waits: {why}")),
+            _ if !is_held => None,
+            (None, 1) => Some("an earlier run has not ended, so no other begins".to_owned()),
+            (None, _) => Some(format!("{active} runs have not ended, so no other begins")),
+        },
         decided_ms: Some(decided_ms),
         next_run_ms: timetable.next_after(decided_ms),
         last_run_ms,

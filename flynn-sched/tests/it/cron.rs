@@ -429,6 +429,19 @@ fn runs_that_would_overlap_are_left_out_delayed_allowed_or_replace_the_earlier_o
 }
 
 #[test]
+fn a_group_whose_run_finds_no_room_says_so() {
+    let cell = SimCluster::new(1);
+    cell.join(host("a", 1)).unwrap();
+    cell.put_group(cron("*/10 * * * *", |_| ()));
+    run(&cell, 10 * MINUTE);
+    let why = status(&cell.state()).blocked.unwrap();
+    assert!(why.contains("has no room"), "{why}");
+    cell.join(host("b", 1000)).unwrap();
+    run(&cell, MINUTE);
+    assert_eq!(status(&cell.state()).blocked, None);
+}
+
+#[test]
 fn a_group_that_skips_runs_because_one_hangs_says_so() {
     let cell = a_cell();
     cell.put_group(cron("*/10 * * * *", |_| ()));

@@ -33,8 +33,8 @@ pub struct Group {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stops_first: bool,
     /// A name shared by groups that replace each other, such as the releases of one program. When one of their jobs ends, its room
-    /// is kept for them: for [`VACANCY`](Self::VACANCY), and as long as one of their jobs waits. Only a more important group may
-    /// take it. A scheduler that starts meanwhile does not know of that room.
+    /// is kept for them: for [`VACANCY`](Self::VACANCY), and as long as a job of theirs waits that is no smaller. Only a more
+    /// important group may take it. A scheduler that starts meanwhile does not know of that room.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lineage: Option<String>,
     /// How long it is kept once it is complete (see [`GroupStatus::is_complete`]); then its scheduler removes it and its

@@ -97,7 +97,7 @@ pub fn obstacle(host: &HostState, need: &Need<'_>) -> Option<Obstacle> {
         Obstacle::Count
     } else if host.makes_room_above(need.priority) {
         Obstacle::MakingRoom
-    } else if !host.free().fits(&spec.request) {
+    } else if !host.free().fits(&spec.room()) {
         Obstacle::Resources
     } else {
         return None;

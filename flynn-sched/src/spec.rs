@@ -76,6 +76,15 @@ pub struct JobSpec {
 }
 
 impl JobSpec {
+    /// What the job takes of its host's capacity: its request, or nothing in [`Partition::System`].
+    #[must_use]
+    pub fn room(&self) -> Resources {
+        match self.partition {
+            Partition::System => Resources::default(),
+            _ => self.request,
+        }
+    }
+
     /// The port numbers it insists on.
     pub fn fixed_ports(&self) -> impl Iterator<Item = u16> {
         self.ports.iter().filter_map(|port| port.port)
@@ -285,7 +294,7 @@ impl Volume {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Partition {
-    /// Part of the platform.
+    /// Part of the platform. It takes no [room](JobSpec::room), so it can move or be replaced on full hosts without stopping an app.
     System,
     /// Work that may wait, such as builds.
     Background,

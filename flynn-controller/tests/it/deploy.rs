@@ -665,6 +665,7 @@ async fn one_down_one_up_keeps_its_room_on_a_full_host() {
     other.id = flynn_sched::GroupId::parse("0").unwrap();
     (other.owner, other.lineage) = ("test".to_owned(), None);
     Arc::make_mut(&mut other.spec).request = state.hosts().next().unwrap().host.capacity;
+    Arc::make_mut(&mut other.spec).ports.clear();
     let id = other.id.clone();
     let put = flynn_sched::Transaction::on(&state).put_group(other);
     world.cluster.commit(put).await.unwrap();

@@ -77,7 +77,7 @@ async fn register(
 fn attributes(host: &Host, jobs: &Jobs) -> BTreeMap<String, String> {
     let running = jobs.values().filter(|view| !view.status.phase.is_final());
     let promised = running.fold(Resources::default(), |sum, view| {
-        sum.saturating_add(&view.job.spec.request)
+        sum.saturating_add(&view.job.spec.room())
     });
     let free = host.capacity.saturating_sub(&promised);
     let tags = host.tags.iter();

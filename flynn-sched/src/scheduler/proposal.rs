@@ -121,7 +121,7 @@ impl<'a> Proposal<'a> {
 
     /// As [`start`](Self::start), for jobs that need each other: all of them start, or none. Returns whether they do.
     pub fn start_all(&mut self, group: &Group, count: usize, placer: &Placer) -> bool {
-        self.vacancies.keep_from(group, &mut self.board);
+        self.keep_vacancies_from(group);
         let need = Need::of(group);
         let hosts = (0..count).map_while(|_| placer.place(&need, &mut self.board));
         let hosts: Vec<HostId> = hosts.collect();
@@ -158,7 +158,7 @@ impl<'a> Proposal<'a> {
 
     /// Places and starts one job of the group, as this attempt of a batch; `false` if there is no room.
     pub(super) fn start_one(&mut self, group: &Group, placer: &Placer, attempt: u32) -> bool {
-        self.vacancies.keep_from(group, &mut self.board);
+        self.keep_vacancies_from(group);
         let Some(host) = placer.place(&Need::of(group), &mut self.board) else {
             return false;
         };
@@ -172,7 +172,7 @@ impl<'a> Proposal<'a> {
 
     /// Starts one job of the group on this host, if there is room.
     pub(super) fn start_on(&mut self, group: &Group, host: &HostId) -> bool {
-        self.vacancies.keep_from(group, &mut self.board);
+        self.keep_vacancies_from(group);
         let is_able = self.has_room_on(group, host);
         if is_able {
             self.board.claim(host, &group.id, &group.spec);
@@ -212,6 +212,11 @@ impl<'a> Proposal<'a> {
         self.blocked.insert(group.id.clone());
         let again_ms = self.now_ms.saturating_add(millis(PATIENCE));
         self.wake_at(&group.id, again_ms);
+    }
+
+    /// Lets the board show only room that this group may take.
+    pub(super) fn keep_vacancies_from(&mut self, group: &Group) {
+        self.vacancies.keep_from(group, &mut self.board);
     }
 
     /// The hosts, with what this round has claimed on them.

@@ -49,6 +49,7 @@ impl RebalanceScheduler {
         group: &Group,
     ) -> Option<(&'s Arc<Job>, HostId)> {
         let (need, budget) = (Need::of(group), Budget::of(cell, group));
+        proposal.keep_vacancies_from(group);
         let board = proposal.board();
         // The new job starts before the old one stops, so the quota must allow both.
         if board.quota_exceeded(&group.spec).is_some() {

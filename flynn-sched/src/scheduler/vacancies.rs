@@ -95,27 +95,41 @@ impl Vacancies {
         }
     }
 
+    /// Closes the vacancies whose time is over, or whose room a more important group has taken: two would block each other.
     fn expire(&mut self, cell: &ClusterState, now_ms: u64) {
         if self.open.is_empty() {
             return;
         }
-        let mut waiting: BTreeMap<Option<String>, u64> = BTreeMap::new();
-        for (group, _) in self.seen.values() {
-            if let Some(status) = cell.group_status(&group.id) {
-                *waiting.entry(group.lineage.clone()).or_default() += u64::from(status.missing);
-            }
-        }
+        let groups = self.seen.values().map(|(group, _)| group);
+        let waiting = groups.filter_map(|it| Some((it, cell.group_status(&it.id)?.missing)));
+        let mut waiting: Vec<_> = waiting.collect();
+        let mut free = BTreeMap::new();
         let end_ms = now_ms.saturating_add(millis(Group::VACANCY));
         self.open.retain_mut(|vacancy| {
             vacancy.is_claimed = false;
-            match waiting.get_mut(&vacancy.group.lineage) {
-                Some(missing @ 1..) => {
-                    *missing -= 1;
-                    vacancy.until_ms = None;
-                    true
-                }
-                _ => now_ms < *vacancy.until_ms.get_or_insert(end_ms),
+            let Some(host) = cell.host(&vacancy.job.host) else {
+                return false;
+            };
+            let room = vacancy.job.spec.room();
+            let free = free.entry(host.id()).or_insert_with(|| host.free());
+            if !free.fits(&room) || vacancy.until_ms.is_some_and(|until| until <= now_ms) {
+                return false;
             }
+            *free = free.saturating_sub(&room);
+            // A smaller successor does not count, or it would hold room that no limit of its owner counts.
+            let successor = waiting.iter_mut().find(|(group, missing)| {
+                *missing > 0
+                    && group.lineage == vacancy.group.lineage
+                    && group.spec.room().fits(&room)
+            });
+            vacancy.until_ms = match successor {
+                Some((_, missing)) => {
+                    *missing -= 1;
+                    None
+                }
+                None => vacancy.until_ms.or(Some(end_ms)),
+            };
+            true
         });
     }
 

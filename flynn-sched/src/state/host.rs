@@ -19,7 +19,7 @@ pub struct HostState {
     pub joined_ms: u64,
     /// When it was lost the last time before it returned, in milliseconds since the Unix epoch.
     pub returned_from_ms: Option<u64>,
-    /// The sum of the requests of its jobs that are not final.
+    /// The [room](JobSpec::room) of its jobs that are not final.
     pub promised: Resources,
     /// The sum of their requests of named resources.
     pub promised_named: Named,
@@ -110,7 +110,7 @@ impl HostState {
     /// Counts a job that is not final as running here.
     pub(crate) fn count_in(&mut self, group: &GroupId, spec: &Arc<JobSpec>) {
         self.live += 1;
-        self.promised = self.promised.saturating_add(&spec.request);
+        self.promised = self.promised.saturating_add(&spec.room());
         self.promised_named.add(&spec.named);
         if can_exclude_others(spec) {
             self.neighbours.push(Neighbour {
@@ -123,7 +123,7 @@ impl HostState {
     /// Counts a job out that was [counted in](Self::count_in).
     pub(crate) fn count_out(&mut self, group: &GroupId, spec: &JobSpec) {
         self.live = self.live.saturating_sub(1);
-        self.promised = self.promised.saturating_sub(&spec.request);
+        self.promised = self.promised.saturating_sub(&spec.room());
         self.promised_named.sub(&spec.named);
         if can_exclude_others(spec) {
             let mut all = self.neighbours.iter();

@@ -1,8 +1,11 @@
-//! On a full host, the room of a job is kept for its successor.
+//! On a full host, the room of a job is kept for its successor, and the platform takes nobody's.
+
+use std::sync::Arc;
 
 use flynn_sched::{
     ClusterState, Group, GroupKind, Phase, Transaction,
-    scheduler::{Agenda, SeededIds, ServiceScheduler},
+    scheduler::{Agenda, RebalanceScheduler, SeededIds, ServiceScheduler},
+    spec::Partition,
 };
 
 use crate::fixture::{group, group_id, host, phase};
@@ -68,6 +71,13 @@ impl Cell {
         }
     }
 
+    fn all_are_up(&mut self) {
+        for job in self.state.clone().jobs() {
+            let up = vec![(job.id.clone(), phase(Phase::Up))];
+            self.state = self.state.reported(&job.host, up);
+        }
+    }
+
     fn running(&self) -> Vec<&str> {
         let live = self.state.jobs().filter(|job| !job.status.phase.is_final());
         live.map(|job| job.group.as_str()).collect()
@@ -125,4 +135,68 @@ fn a_more_important_group_does_not_wait() {
         ..group("router", ONE, 10)
     });
     assert_eq!(cell.running(), ["router"]);
+}
+
+#[test]
+fn the_platform_is_started_and_replaced_without_stopping_anything_first() {
+    for kind in [ONE, GroupKind::Omni { per_host: 1 }] {
+        let mut cell = Cell::full();
+        for memory_mib in [5, 6] {
+            let mut part = group("router", kind.clone(), memory_mib);
+            part.priority = 90;
+            Arc::make_mut(&mut part.spec).partition = Partition::System;
+            cell.all_are_up();
+            cell.put(part);
+        }
+        let mut running = cell.running();
+        running.sort_unstable();
+        assert_eq!(running, ["router", "router", "v1"]);
+        cell.remove("v1");
+        cell.put(release("v2", 10));
+        assert!(cell.running().contains(&"v2"));
+    }
+}
+
+#[test]
+fn a_smaller_successor_that_waits_keeps_no_room() {
+    let mut cell = Cell::full();
+    let mut tiny = release("v2", 1);
+    Arc::make_mut(&mut tiny.spec).named = [("gpu", 1)].into_iter().collect();
+    cell.put(tiny);
+    cell.remove("v1");
+    cell.pass(Group::VACANCY.as_secs());
+    assert_eq!(cell.running(), ["other"]);
+}
+
+#[test]
+fn room_that_was_taken_is_kept_no_longer() {
+    let mut cell = Cell::full();
+    cell.remove("other");
+    cell.remove("v1");
+    cell.put(Group {
+        priority: 90,
+        ..group("urgent", ONE, 5)
+    });
+    cell.put(release("v2", 10));
+    cell.put(group("small", ONE, 5));
+    assert!(cell.running().contains(&"small"));
+}
+
+#[test]
+fn no_job_is_moved_into_kept_room() {
+    let mut cell = Cell::full();
+    cell.state = cell.state.host_joined(host("b", 20), 0).unwrap();
+    cell.put(group("other", GroupKind::Service { count: 2 }, 10));
+    cell.all_are_up();
+    let (mut agenda, mut scheduler) = (Agenda::default(), RebalanceScheduler::new());
+    let mut moves = |cell: &mut Cell| {
+        cell.now_ms += 3_600_000;
+        agenda
+            .round(&mut scheduler, &cell.state, cell.now_ms, &mut cell.ids)
+            .len()
+    };
+    assert_eq!(moves(&mut cell), 0);
+    cell.remove("v1");
+    assert_eq!(moves(&mut cell), 0);
+    assert_eq!(moves(&mut cell), 1, "the room is free now");
 }

@@ -299,10 +299,13 @@ async fn removed_to_purge(client: &Client, app: &App, named: &str) -> Result<Opt
     let providers = client.providers().await?;
     let provider = by_other_name(&providers, named.to_owned());
     let mut fitting = client.all_resources().await?;
-    let is_name = provider != named && fitting.iter().any(|it| it.is_called(named));
-    let is_kind = !is_name && providers.iter().any(|it| it.name == provider);
-    fitting.retain(|it| it.is_called(named) || kind(&providers, it) == provider);
-    fitting.retain(|it| !is_kind || it.apps.contains(&app.id));
+    let is_kind = providers.iter().any(|it| it.name == provider);
+    let is_own = |it: &Resource| it.apps.contains(&app.id);
+    fitting.retain(|it| match is_own(it) {
+        true => it.is_called(named) || kind(&providers, it) == provider,
+        // Somebody chose a name such as `pg`, and may mean that database.
+        false => it.is_called(named) && (!is_kind || provider != named),
+    });
     let listed: Vec<_> = fitting
         .iter()
         .map(|it| match it.removed_at {
@@ -316,7 +319,8 @@ async fn removed_to_purge(client: &Client, app: &App, named: &str) -> Result<Opt
         app.name,
         listed.join(", ")
     );
-    Ok(fitting.pop().filter(|it| it.removed_at.is_some()))
+    let removed = fitting.pop().filter(|it| it.removed_at.is_some());
+    Ok(removed.filter(|it| !is_kind || is_own(it)))
 }
 
 fn print_removed(context: &Context, app: &App, left: &Resource) -> Result<()> {

@@ -438,12 +438,12 @@ impl Platform {
     /// [`Error::Conflict`] while an app has it, or its variables.
     pub async fn purge_resource(&self, provider: &str, resource: &str) -> Result<()> {
         let (_, resource) = self.resource_for(Role::Admin, provider, resource).await?;
-        let user = self
+        let users = self
             .with_all_rights()
-            .user_of(&resource, &self.store.resources().await?)
+            .users_of(&resource, &self.store.resources().await?)
             .await?;
         let expire = self.store.change_resource(&resource, "", &Resource::expire);
-        if user.is_some() || expire.await?.removed_at.is_none() {
+        if !users.is_empty() || expire.await?.removed_at.is_none() {
             let name = &resource.name;
             return Err(Error::Conflict {
                 why: format!(
@@ -482,11 +482,12 @@ impl Platform {
     }
 
     async fn delete_resource(&self, resource: &Resource, all: &[Resource]) -> Result<()> {
-        if let Some(app) = self.user_of(resource, all).await? {
-            let attach = |it: &mut Resource| it.attach(&app);
+        let users = self.users_of(resource, all).await?;
+        if let Some(app) = users.first() {
+            let attach = |it: &mut Resource| users.iter().for_each(|app| it.attach(app));
             return self
                 .store
-                .change_resource(resource, &app, &attach)
+                .change_resource(resource, app, &attach)
                 .await
                 .map(drop);
         }
@@ -510,15 +511,16 @@ impl Platform {
         Ok(())
     }
 
-    /// An app whose current release leads to a database. Only those that had it last count: anybody can guess some of its variables.
-    async fn user_of(&self, resource: &Resource, all: &[Resource]) -> Result<Option<String>> {
+    /// The apps whose current release leads to a database. Only those that had it last count: anybody can guess some of its variables.
+    async fn users_of(&self, resource: &Resource, all: &[Resource]) -> Result<Vec<String>> {
+        let mut users = Vec::new();
         let apps = self.store.apps().await?.into_iter();
         for app in apps.filter(|app| resource.apps.contains(&app.id)) {
             if self.leads_to(&app, resource, all).await? {
-                return Ok(Some(app.id));
+                users.push(app.id);
             }
         }
-        Ok(None)
+        Ok(users)
     }
 
     /// Does the app's current release lead to a database? A user's copy of a password equals the original only when both are unsealed.

@@ -47,7 +47,29 @@ async fn a_removed_database_called_pg_does_not_get_another_one_purged() {
     let user = world.user().await;
     user.says("-a blog resource add postgres --name pg").await;
     user.says("-a blog resource remove pg").await;
+    user.is_told("-a shop resource remove pg --purge -y").await;
     user.says("-a shop resource add postgres").await;
     let told = user.is_told("-a shop resource remove pg --purge -y").await;
     assert!(told.contains("several databases"), "{told}");
+}
+
+#[tokio::test]
+async fn a_removed_database_returns_to_all_apps_that_still_use_it() {
+    let mut world = world_with(&Arc::default()).await;
+    let user = world.user().await;
+    user.says("-a shop resource add postgres").await;
+    user.says("-a blog resource attach shop-postgres").await;
+    let platform = &world.platform;
+    platform
+        .remove_resource("postgres", "shop-postgres")
+        .await
+        .unwrap();
+    platform
+        .purge_resources(super::after(7 * 24 + 2))
+        .await
+        .unwrap();
+    for app in ["shop", "blog"] {
+        user.says(&format!("-a {app} resource remove postgres"))
+            .await;
+    }
 }

@@ -168,9 +168,10 @@ pub(super) async fn scale(
                         if watched.keys().all(|name| done.concerns(name)) {
                             return Ok(done);
                         }
-                        // It has not waited for our types if they fail. A request without counts waits for all.
-                        let all = ScaleRequest::to(&app.id, &request.release, Counts::new());
-                        client.scale(&all).await?;
+                        // It has not waited for our types if they fail.
+                        let mut ours = ScaleRequest::to(&app.id, &request.release, Counts::new());
+                        ours.wait_for = watched.keys().cloned().collect();
+                        client.scale(&ours).await?;
                     }
                     is_replaced = true;
                 }
@@ -237,7 +238,10 @@ impl<'a> Report<'a> {
                 ""
             }
         };
-        Some(format!("  {old}{name} is {}", job.state))
+        Some(match (job.state, &job.host_error) {
+            (JobState::Blocked, Some(why)) => format!("  {name} is blocked: {why}"),
+            (state, _) => format!("  {old}{name} is {state}"),
+        })
     }
 }
 

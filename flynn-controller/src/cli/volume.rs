@@ -304,7 +304,8 @@ async fn replace_jobs(
     note(&format!("Replacing the jobs of {}", volume.job_type));
     let watched = Counts::from([(volume.job_type.clone(), count)]);
     // No count is sent: it could undo somebody's scale.
-    let request = ScaleRequest::to(&app.id, &release.id, Counts::new()).while_current();
+    let mut request = ScaleRequest::to(&app.id, &release.id, Counts::new()).while_current();
+    request.wait_for = vec![volume.job_type.clone()];
     scale(context, client, app, request, &watched, false)
         .await
         .map(drop)

@@ -108,6 +108,9 @@ pub struct ScaleRequest {
     /// Types whose jobs are replaced by new ones, each when a new one is up.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub restart: Vec<String>,
+    /// Types that it does not change, but waits for. A request that names no type at all waits for each one.
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
+    pub wait_for: Vec<String>,
     /// Refuse the request unless the release is the app's current one. A deployment may have replaced it since the client looked.
     #[serde(skip_serializing_if = "is_empty")]
     pub if_current: bool,
@@ -142,7 +145,10 @@ impl ScaleRequest {
     pub(crate) fn types(&self) -> impl Iterator<Item = &String> {
         let counts = self.new_processes.iter().flat_map(Counts::keys);
         let tags = self.new_tags.iter().flat_map(Tags::keys);
-        counts.chain(tags).chain(&self.restart)
+        counts
+            .chain(tags)
+            .chain(&self.restart)
+            .chain(&self.wait_for)
     }
 
     /// Is it about this process type? A request that names none is about all.

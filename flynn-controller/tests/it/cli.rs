@@ -224,14 +224,19 @@ async fn two_scales_of_different_types_both_succeed() {
     let mut release = release_of(&app, "ok");
     let web = release.processes["web"].clone();
     release.processes.insert("worker".to_owned(), web);
+    let crashing = release_of(&app, "crash").processes["web"].clone();
+    release.processes.insert("clock".to_owned(), crashing);
     let release = world.platform.create_release(release).await.unwrap();
     let set = world.platform.set_release("blog", &release.id);
     set.await.unwrap();
+    user.says("-a blog scale --no-wait clock=1").await;
     // No controller completes the first scale before the second one takes its place.
     let mut events = world.store().watch_events(None);
     let both_are_there = async {
         event_where(&mut events, "the second scale takes its place", |event| {
-            event.kind == EventKind::ScaleRequest && event.data["state"] == "cancelled"
+            event.kind == EventKind::ScaleRequest
+                && event.data["state"] == "cancelled"
+                && event.data["new_processes"]["clock"].is_null()
         })
         .await;
         world.controller()

@@ -271,4 +271,5 @@ async fn a_crashing_worker_holds_up_no_change_of_the_web_jobs() {
     cancelled.await.unwrap();
     world.until_up(&new, "web", 0).await;
     world.until_up(&old, "web", 1).await;
+    user.says("-a blog volume add web /data").await;
 }

@@ -5,7 +5,7 @@ use super::{
 };
 use crate::{
     Error, Result,
-    deploy::irreplaceable_types,
+    deploy::{has_jobs, irreplaceable_types},
     model::{
         App, Artifact, Counts, ExpandedFormation, Formation, Release, Role, ScaleRequest,
         ScaleState, TeamUsage, check_id, check_text, new_id,
@@ -13,6 +13,9 @@ use crate::{
     reconcile::services,
     store::Catalog,
 };
+
+/// Nothing else limits the platform's jobs: they have no share, and take no room on a host.
+const MAX_PLATFORM_JOBS: u32 = 20;
 
 impl Platform {
     /// The formations of an app, newest first.
@@ -74,9 +77,19 @@ impl Platform {
             check_text("new_tags", tags.values().flatten().flat_map(<[_; 2]>::from))?;
         }
         check_text("restart", &request.restart)?;
+        check_text("wait_for", &request.wait_for)?;
         let mut wanted = present.clone();
         wanted.extend(request.new_processes.clone().unwrap_or_default());
         check_bounds(&app, &present, &wanted)?;
+        let mut asked = request.new_processes.iter().flat_map(Counts::values);
+        if app.is_system() && asked.any(|count| *count > MAX_PLATFORM_JOBS) {
+            return Err(Error::refused(format!(
+                "a process type of the platform may have {MAX_PLATFORM_JOBS} jobs at most"
+            )));
+        }
+        if has_jobs(&wanted) {
+            self.check_servers_may_start(&app).await?;
+        }
         let state = self.cluster.snapshot().await?;
         let irreplaceable = irreplaceable_types(&state, &app, &release);
         if let Some(why) = request.restart.iter().find_map(|it| irreplaceable.get(it)) {

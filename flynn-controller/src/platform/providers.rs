@@ -144,6 +144,23 @@ impl Platform {
         Ok(())
     }
 
+    /// Refuses to start servers of databases before a restore has brought their backups: they would begin empty, and never load them.
+    pub(super) async fn check_servers_may_start(&self, app: &App) -> Result<()> {
+        let is_its = |provider: &Provider| builtin_kind(&provider.url) == Some(&app.name);
+        if app.is_system()
+            && self.store.is_restoring().await?
+            && self.store.providers().await?.iter().any(is_its)
+        {
+            return Err(Error::Conflict {
+                why: format!(
+                    "the cluster is being restored, so {} would start without its data: wait for `flynn-host restore`, or repeat it if it was interrupted",
+                    app.name
+                ),
+            });
+        }
+        Ok(())
+    }
+
     /// A client of a provider. For the cell's own, it tries the instances in turn until one can answer.
     pub(super) async fn client_of(&self, provider: &Provider) -> Result<Client> {
         let Some(kind) = builtin_kind(&provider.url) else {

@@ -221,6 +221,30 @@ async fn no_artifact_is_deleted_during_a_restore() {
     assert_eq!(world.platform.artifacts().await.unwrap(), [artifact]);
 }
 
+#[tokio::test]
+async fn no_server_of_databases_starts_during_a_restore() {
+    let world = World::with_hosts(0).await;
+    let platform = &world.platform;
+    let mut app = App::named("postgres");
+    app.meta.insert(App::SYSTEM.to_owned(), "true".to_owned());
+    let app = platform.create_app(app).await.unwrap();
+    let release = platform
+        .create_release(release_of(&app, "ok"))
+        .await
+        .unwrap();
+    let provider = crate::databases::postgres("discovery://datastores");
+    platform.add_provider(provider).await.unwrap();
+    let key = Key::parse("controller/restoring").unwrap();
+    let put = world.backend.put(&key, "".into(), Condition::Any);
+    put.await.unwrap();
+    let error = platform.scale(scale_to(&release, 1)).await.unwrap_err();
+    assert!(error.to_string().contains("being restored"), "{error}");
+    world.backend.delete(&key, Condition::Any).await.unwrap();
+    platform.scale(scale_to(&release, 1)).await.unwrap();
+    let error = platform.scale(scale_to(&release, 2000)).await.unwrap_err();
+    assert!(error.to_string().contains("20 jobs at most"), "{error}");
+}
+
 /// They would be announced again, with other names.
 #[tokio::test]
 async fn jobs_that_the_cell_still_has_are_not_forgotten() {

@@ -123,6 +123,7 @@ impl Platform {
         if let Rule::Http(rule) = &mut route.rule {
             rule.policy.clone_from(&before.policy);
             rule.policy.split = None;
+            rule.auto_tls = before.auto_tls;
             (rule.redirect_http, rule.hsts) = (before.redirect_http, before.hsts);
         }
         Some(route)

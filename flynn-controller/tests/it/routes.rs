@@ -403,12 +403,15 @@ async fn an_app_has_no_more_routes_than_it_may() {
 #[tokio::test]
 async fn a_developer_who_renames_an_app_gets_a_route_that_is_as_closed_as_the_old_one() {
     let mut world = World::with_hosts(0).await;
-    let url = world.serve(world.platform.clone()).await;
+    let here = flynn_router::Domain::parse("127.0.0.1").unwrap();
+    let url = world
+        .serve(world.platform.clone().with_auto_tls(here))
+        .await;
     let admin = Client::new(vec![url.clone()], Secret::new(KEY)).unwrap();
     let app = admin.create_app(&App::named("shop")).await.unwrap();
     let route = admin.routes("shop").await.unwrap().remove(0);
     let mut closed = NewRoute::of(&route);
-    closed.redirect_http = true;
+    (closed.redirect_http, closed.auto_tls) = (true, true);
     closed.policy.basic_auth = Some(BasicAuth::new("ann", "a password").unwrap());
     admin
         .update_route("shop", &route.id, &closed)
@@ -429,7 +432,7 @@ async fn a_developer_who_renames_an_app_gets_a_route_that_is_as_closed_as_the_ol
         .collect();
     assert_eq!(rules.len(), 2);
     assert_eq!(rules[0].policy, rules[1].policy);
-    assert!(rules.iter().all(|rule| rule.redirect_http));
+    assert!(rules.iter().all(|rule| rule.redirect_http && rule.auto_tls));
     assert!(rules[0].policy.basic_auth.as_ref().unwrap().has_hash());
 }
 

@@ -404,7 +404,7 @@ pub(crate) fn has_jobs(counts: &Counts) -> bool {
 
 /// The types whose counts differ.
 fn changed(before: &Counts, after: &Counts) -> Vec<String> {
-    let differs = |name: &&String| before.get(*name) != after.get(*name);
+    let differs = |name: &&String| before.get(*name).unwrap_or(&0) != &after[*name];
     after.keys().filter(differs).cloned().collect()
 }
 

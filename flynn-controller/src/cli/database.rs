@@ -209,12 +209,7 @@ impl Client<'_> {
                 // Otherwise a dump could run commands and read files beside the app's secrets.
                 let args = ["--binary-mode", "--local-infile=0"].map(str::to_owned);
                 let status = self.run_script("mariadb", &script, args.to_vec()).await?;
-                if status != ExitCode::SUCCESS {
-                    note(
-                        "The restore has stopped, and the database may be incomplete: repeat it, or bring a backup with `flynn mysql restore --at TIME`.",
-                    );
-                }
-                Ok(status)
+                Ok(restored("mysql", status))
             }
         }
     }
@@ -229,7 +224,7 @@ impl Client<'_> {
             }
             MongodbCommand::Restore(RestoreArgs { from, .. }) => {
                 read_from(from)?;
-                tool(MONGORESTORE).await
+                Ok(restored("mongodb", tool(MONGORESTORE).await?))
             }
         }
     }
@@ -327,6 +322,16 @@ impl Client<'_> {
         };
         attached(&client, &app, job).await
     }
+}
+
+/// Passes on the status of a restore that runs in no transaction, and warns if it has failed.
+fn restored(command: &str, status: ExitCode) -> ExitCode {
+    if status != ExitCode::SUCCESS {
+        note(&format!(
+            "The restore has stopped, and the database may be incomplete: repeat it, or bring a backup with `flynn {command} restore --at TIME`."
+        ));
+    }
+    status
 }
 
 /// Lets `dump` write to a file, which has its name only when all is there.

@@ -328,7 +328,7 @@ impl Greeter {
         }
         if hello.to != me.get() {
             return Some(format!(
-                "member {peer} looks for member {:x} here, but this is {me}: correct its list of addresses",
+                "member {peer} looks for member {:x} here, but this is {me}: remove that member if its data were deleted here, or else correct the addresses",
                 hello.to
             ));
         }

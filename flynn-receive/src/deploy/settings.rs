@@ -341,17 +341,11 @@ impl Settings {
         let mut refused = Vec::new();
         for name in names {
             refused.extend(add(name).await.err());
-            if refused.len() == MAX_REFUSED_ROUTES {
+            if refused.len() == MAX_REFUSED {
                 break;
             }
         }
-        let last = refused.pop();
-        for error in refused {
-            console
-                .line(format!(" !     {}", flynn_discovery::one_line(&error)))
-                .await;
-        }
-        last.map_or(Ok(()), Err)
+        tell(refused, console).await
     }
 
     async fn put_crons(&self, controller: &Client, app: &App, console: &Console) -> Result<()> {
@@ -359,6 +353,7 @@ impl Settings {
             return Ok(());
         }
         let known = controller.crons(&app.id).await.map_err(failed("cron"))?;
+        let mut refused = Vec::new();
         for (name, timetable) in &self.cron {
             let new = Cron {
                 name: name.clone(),
@@ -375,16 +370,31 @@ impl Settings {
                 };
                 cron == new
             });
-            if !is_there {
-                let made = controller.put_cron(&app.id, &new).await;
-                made.map_err(failed(format!("cron {name}")))?;
-                console
-                    .line(format!("=====> {name} runs at {}", new.schedule))
-                    .await;
+            if is_there || refused.len() == MAX_REFUSED {
+                continue;
+            }
+            match controller.put_cron(&app.id, &new).await {
+                Ok(_) => {
+                    console
+                        .line(format!("=====> {name} runs at {}", new.schedule))
+                        .await;
+                }
+                Err(error) => refused.push(failed(format!("cron {name}"))(error)),
             }
         }
-        Ok(())
+        tell(refused, console).await
     }
+}
+
+/// Shows all errors but the last, which is returned.
+async fn tell(mut refused: Vec<Error>, console: &Console) -> Result<()> {
+    let last = refused.pop();
+    for error in refused {
+        console
+            .line(format!(" !     {}", flynn_discovery::one_line(&error)))
+            .await;
+    }
+    last.map_or(Ok(()), Err)
 }
 
 impl Limit {
@@ -513,8 +523,8 @@ const DATABASES: [&str; 11] = [
     "resources",
 ];
 
-/// Each attempt lists all routes of the cluster.
-const MAX_REFUSED_ROUTES: usize = 10;
+/// How many refused routes, or crons, end the attempts. Each attempt at a route lists all routes of the cluster.
+const MAX_REFUSED: usize = 10;
 
 #[cfg(test)]
 mod tests {

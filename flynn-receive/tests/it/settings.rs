@@ -132,6 +132,16 @@ async fn routes_are_added_in_any_order_and_beside_one_that_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cron_is_added_beside_one_that_is_refused() {
+    let tiny = Tiny::new().await;
+    let cron = "schedule = '@daily'\ncommand = 'true'";
+    let settings = format!("[cron.a]\n{cron}\nzone = 'Europe/Zurch'\n[cron.b]\n{cron}");
+    let said = tiny.push_with(&[("flynn.toml", &settings)]).await;
+    said.ok().shows("cron a of its flynn.toml");
+    said.shows("b runs at @daily");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_route_that_is_there_is_known_in_any_spelling() {
     let tiny = Tiny::new().await;
     let route = flynn_controller::model::NewRoute::http("www.example.test", "tiny-web");

@@ -13,5 +13,6 @@ runcmd:
     export HOME=/root
     curl -fsSLo /tmp/flynn.deb https://packages.example.test/flynn_0.2.0_amd64.deb
     apt-get install -y /tmp/flynn.deb
+    for unit in postgresql mariadb redis-server; do systemctl disable --now "$unit" || true; done
     flynn-host init --addr "$(hostname -I | cut -d ' ' -f 1)"
     systemctl enable --now flynn-host

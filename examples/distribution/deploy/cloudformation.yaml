@@ -78,6 +78,7 @@ Resources:
           curl -fsSLo /tmp/flynn.deb '${Package}'
           apt-get update
           apt-get install -y /tmp/flynn.deb
+          for unit in postgresql mariadb redis-server; do systemctl disable --now "$unit" || true; done
           flynn-host init --id server1 --zone a --addr "$(hostname -I | cut -d ' ' -f 1)"
           systemctl enable --now flynn-host
           for server in server2 server3; do
@@ -108,6 +109,7 @@ Resources:
           curl -fsSLo /tmp/flynn.deb '${Package}'
           apt-get update
           apt-get install -y /tmp/flynn.deb
+          for unit in postgresql mariadb redis-server; do systemctl disable --now "$unit" || true; done
           join=$(echo '${Joins.Data}' | python3 -c 'import json, sys; print(json.load(sys.stdin)["server2"])')
           $join --id server2 --zone b
           systemctl enable --now flynn-host
@@ -122,6 +124,7 @@ Resources:
           curl -fsSLo /tmp/flynn.deb '${Package}'
           apt-get update
           apt-get install -y /tmp/flynn.deb
+          for unit in postgresql mariadb redis-server; do systemctl disable --now "$unit" || true; done
           join=$(echo '${Joins.Data}' | python3 -c 'import json, sys; print(json.load(sys.stdin)["server3"])')
           $join --id server3 --zone c
           systemctl enable --now flynn-host

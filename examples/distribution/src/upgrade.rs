@@ -169,7 +169,7 @@ async fn check_others(own: &HostId, operator: &Operator) -> Result<Vec<String>> 
 
 /// Restarts the daemon, or waits until somebody does: only systemd's unit is known here.
 async fn restart_daemon(data_dir: &Path, operator: &Operator, turn: Option<&Lock>) -> Result<()> {
-    let old = daemon(data_dir)?.context("no daemon runs here: start it, then type this again")?;
+    let old = daemon(data_dir)?.context("no daemon runs with this host.toml: start it, or restart it if that file was changed, then type this again")?;
     if let Some(turn) = turn {
         ensure!(!is_lost(turn, operator).await, TURN_LOST);
     }
@@ -285,8 +285,10 @@ async fn renew_platform(operator: &Operator) -> Result<()> {
     let present = Bootstrap::values_of(&platform, &steps).await?;
     let domain = present.get("domain").cloned().unwrap_or_default();
     let mut made = bootstrap::secrets(&domain)?;
-    // An option that an earlier release did not have.
-    made.insert("trusted-proxies".to_owned(), String::new());
+    // Options that an earlier release did not have, or that the operator has unset.
+    made.extend(
+        ["trusted-proxies", "floating-address"].map(|name| (name.to_owned(), String::new())),
+    );
     made.extend(present);
     let mut renewing = Bootstrap::start(
         Arc::clone(operator.backend()),

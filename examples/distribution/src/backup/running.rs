@@ -73,6 +73,7 @@ fn shortfall(state: &ClusterState, group: &Group) -> Option<String> {
     };
     let up = jobs().filter(|job| job.status.phase == Phase::Up).count();
     let why = jobs().find_map(|job| job.status.error.as_ref());
+    let why = why.or_else(|| state.group_status(&group.id)?.blocked.as_ref());
     let why = why.map(|why| format!(": {why}")).unwrap_or_default();
     (up < wanted).then(|| format!("{} has {up} of {wanted} jobs up{why}", name(group)))
 }

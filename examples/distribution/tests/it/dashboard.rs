@@ -38,6 +38,7 @@ fn an_upgrade_adds_it_when_no_user_has_its_name() -> Result<()> {
     )?;
 
     cluster.flynn(&["-a", "dashboard", "delete", "--yes"])?;
+    cluster.flynn(&["-a", "router", "env", "unset", "FLOATING_ADDRESS"])?;
     // Neither a user's app at a domain of the platform nor a worker that is down stops an upgrade.
     let domain = cluster.bed.domain();
     let images = format!("images.{domain}");

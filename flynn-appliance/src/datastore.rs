@@ -159,7 +159,7 @@ pub enum Link {
         /// Does it receive its upstream's writes?
         is_attached: bool,
     },
-    /// It is a copy that receives or saves all of its upstream's data. That may take any time.
+    /// It is a copy that receives or saves all of its upstream's data, or applies a backlog before it can attach. That may take any time.
     Copying,
     /// It is a copy that has received a write which it cannot apply. It does not take over, and is soon copied anew.
     Stalled,

@@ -138,6 +138,14 @@ impl Mariadb {
         }
     }
 
+    /// Is `upstream` a copy that still applies what it has received, and has not reached `goal`?
+    async fn works_towards(&self, upstream: &Peer, goal: Position) -> Result<bool> {
+        let mut server = Connection::open(&upstream.addr, &self.secret).await?;
+        let applied = position(&server.ask(POSITION).await?);
+        let following = server.following().await?;
+        Ok(following.is_some_and(|it| it.applies && applied < goal.min(position(&it.received))))
+    }
+
     async fn ask_link(&self, running: &Running, server: &mut Connection) -> Result<Link> {
         if running.acknowledges.is_none() {
             return Ok(match server.following().await? {
@@ -383,6 +391,16 @@ impl Datastore for Mariadb {
         if !server.detach().await? {
             return Err(self.is_behind());
         }
+        // An upstream refuses a position that it has not applied yet, and the server would not ask again.
+        let own = position(&server.ask(POSITION).await?);
+        while !is_sync
+            && matches!(
+                timeout(UPSTREAM, self.works_towards(upstream, own)).await,
+                Ok(Ok(true))
+            )
+        {
+            sleep(RETRY).await;
+        }
         let (host, port) = parts(&upstream.addr, PORT);
         let (user, password) = match is_sync {
             true => ("sync", self.password_of(&self.id)),
@@ -540,5 +558,7 @@ const LIMIT_PACKETS: &str = "SET GLOBAL max_allowed_packet=67108864";
 const POSITION: &str = "SELECT @@gtid_current_pos";
 /// How long sessions may keep a primary from changing its sync.
 const LOCK_WAIT: Duration = Duration::from_secs(3);
+/// How long an upstream may take to say how far it is.
+const UPSTREAM: Duration = Duration::from_secs(2);
 /// How long a copy may take to say what it has received.
 const FOLLOWER: Duration = Duration::from_millis(500);

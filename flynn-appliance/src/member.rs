@@ -391,7 +391,7 @@ impl Worker {
                         matches!(link, Link::Follows { is_attached: false } | Link::Stalled);
                     let since = self.local.detached_since.unwrap_or_else(|| now.into_std());
                     self.local.detached_since = is_detached.then_some(since);
-                    if !is_detached {
+                    if !is_detached && link != Link::Copying {
                         self.crashes = Crashes::default();
                     }
                     self.local.link = Some(link);

@@ -436,7 +436,9 @@ const DEFAULTS: [(&str, &str); 5] = [
 ];
 
 /// Copies give up a dead source soon, servers stop when they are told to, and no files pile up.
-const PARAMETERS: [&str; 7] = [
+const PARAMETERS: [&str; 8] = [
+    // A copy of all data goes on when another copy leaves.
+    "initialSyncSourceReadPreference=primaryPreferred",
     "oplogNetworkTimeoutBufferSeconds=1",
     "oplogFetcherSteadyStateMaxFetcherRestarts=0",
     "initialSyncTransientErrorRetryPeriodSeconds=60",

@@ -68,6 +68,9 @@ struct Running {
     refused_at: Option<Position>,
     /// The id of the WAL receiver that was streaming at the last poll.
     receiver: String,
+    /// How far a copy had applied its log at the last poll.
+    applied: Option<String>,
+    is_sync: bool,
     /// While a copy lets nobody in: the last segment of the log that it has reached, and when.
     replayed: Option<(u64, Instant)>,
 }
@@ -241,6 +244,7 @@ impl Postgres {
             running.connection = None;
             running.connection = Some(self.new_connection(running).await?);
             running.replayed = None;
+            running.applied = None;
         }
         Ok(running.connection.as_mut().expect("it was just made"))
     }
@@ -396,7 +400,7 @@ impl Datastore for Postgres {
         Ok(())
     }
 
-    async fn follow(&self, upstream: &Peer, _is_sync: bool) -> Result<()> {
+    async fn follow(&self, upstream: &Peer, is_sync: bool) -> Result<()> {
         // The store may have gone back to before this server was promoted. The server would start as a second primary.
         if !self.is_standby() {
             return Err(Error::Server {
@@ -410,7 +414,9 @@ impl Datastore for Postgres {
         running.acknowledges = None;
         running.replayed = None;
         self.configure(running, Some(upstream), None).await?;
-        self.start(running)
+        self.start(running)?;
+        running.is_sync = is_sync;
+        Ok(())
     }
 
     async fn stand_by(&self) -> Result<()> {
@@ -471,6 +477,12 @@ impl Datastore for Postgres {
             // If the upstream lacks the log that we need, one receiver after the other streams for a moment.
             let is_attached = !receiver.is_empty() && receiver == running.receiver;
             running.receiver = receiver;
+            // The server connects again only when it has applied the log that it has. A sync gets no time for that, because commits
+            // wait for it: it gives up its place, and joins again with its data.
+            let before = running.applied.replace(replayed);
+            if !is_attached && !running.is_sync && before.is_some() && before != running.applied {
+                return Ok(Link::Copying);
+            }
             return Ok(Link::Follows { is_attached });
         }
         let position = match refused_at {
@@ -537,8 +549,7 @@ async fn release_waiting(server: &Connection) -> Result<()> {
     let syncs = "SELECT count(*) FROM pg_stat_get_wal_senders() WHERE sync_state = 'sync'";
     for _ in 0..20 {
         if server.ask(syncs).await? != "0" {
-            let write = "SET LOCAL synchronous_commit = local; SELECT pg_logical_emit_message(true, 'flynn', '')";
-            return server.run(write).await;
+            return server.run(WRITE_LOG).await;
         }
         sleep(RETRY / 10).await;
     }
@@ -588,3 +599,5 @@ const SENDERS: &str =
 const SIZE: &str = "SELECT sum(pg_database_size(oid)) FROM pg_database";
 const IS_COPY: &str = "SELECT pg_is_in_recovery()";
 const POSITION: &str = "SELECT pg_current_wal_flush_lsn() - '0/0'";
+const WRITE_LOG: &str =
+    "SET LOCAL synchronous_commit = local; SELECT pg_logical_emit_message(true, 'flynn', '')";

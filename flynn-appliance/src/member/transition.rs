@@ -3,7 +3,10 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use flynn_discovery::one_line;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, sleep, sleep_until},
+};
 
 use super::{Events, PAUSE, Worker, next};
 use crate::{
@@ -44,6 +47,8 @@ impl Worker {
             .state
             .as_ref()
             .is_some_and(|it| it.generation == 1);
+        let (copied, mut has_copied) = oneshot::channel();
+        let mut is_copying = true;
         let work = async {
             match &role {
                 Role::Wait => Ok(()),
@@ -68,6 +73,7 @@ impl Worker {
                         source: "it is gone".into(),
                     })?;
                     datastore.copy(primary, *failures > 0).await?;
+                    let _ = copied.send(());
                     datastore.follow(&peers[upstream], false).await
                 }
             }
@@ -101,12 +107,13 @@ impl Worker {
                     }
                 },
                 event = next(events) => self.view.apply(event?),
+                _ = &mut has_copied, if is_copying => is_copying = false,
                 () = sleep_until(deadline), if changes_sync => {
                     let why = format!("it took more than {SYNC_CHANGE:?}");
                     return Err(self.failed("change its sync", &why));
                 }
             }
-            if !self.is_still_due(&role) {
+            if !self.is_still_due(&role, is_copying) {
                 self.local.forget();
                 return Ok(());
             }
@@ -142,21 +149,19 @@ impl Worker {
         Ok(())
     }
 
-    /// A join goes on when another member has joined meanwhile: beginning anew would copy all data again.
-    fn is_still_due(&mut self, role: &Role) -> bool {
+    /// A join goes on when other copies come or go: beginning anew would copy all data again. It needs its upstream only afterwards.
+    fn is_still_due(&mut self, role: &Role, is_copying: bool) -> bool {
         match (role, self.next_step()) {
             (
                 Role::Join {
-                    primary,
-                    upstream,
-                    failures: 0,
+                    primary, upstream, ..
                 },
                 Step::Be(Role::Join {
                     primary: due,
                     failures: 0,
                     ..
                 }),
-            ) => *primary == due && self.view.peers.contains_key(upstream),
+            ) => *primary == due && (is_copying || self.view.peers.contains_key(upstream)),
             // A primary that keeps crashing would interrupt it each time that it registers.
             (Role::StandBy, Step::Be(Role::Follow { upstream, .. })) => {
                 !self.view.peers[&upstream].is_online

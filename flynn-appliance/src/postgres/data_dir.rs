@@ -8,7 +8,7 @@ use tokio::{
 };
 
 use super::{
-    IS_COPY, Postgres, SIZE, STANDBY,
+    IS_COPY, Postgres, SIZE, STANDBY, WRITE_LOG,
     archive::SYSTEM,
     client::{Connection, KEEP_USERS_OUT},
     settings, versions,
@@ -135,7 +135,10 @@ impl Postgres {
             .then(|| format!("--config-file={}", config.display()));
         let args = args.into_iter().chain(config);
         let program = self.program("pg_rewind")?;
+        tracing::info!("repairing the data with pg_rewind, which fetches all log of the primary");
         self.runner.run(&program, args).await?;
+        // After a switch of the log, the data become consistent only with the primary's next record. Any later write does that, too.
+        let _ = connection.run(WRITE_LOG).await;
         self.runner.write_synced(&self.data().join(STANDBY), "")?;
         remove(&self.unfinished())
     }

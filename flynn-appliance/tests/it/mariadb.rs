@@ -281,6 +281,29 @@ async fn a_copy_of_mariadb_skips_no_write_that_its_upstream_has_only_from_a_dump
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_new_copy_of_mariadb_waits_for_an_upstream_that_is_behind_it() {
+    let pair = Pair::start(182).await;
+    let mut shop = Kind::Mariadb.connect(&address(&pair.primary)).await;
+    let mut busy = log_in(&pair.sync, "flynn", Some(SECRET)).await.unwrap();
+    shop.as_mut().unwrap().write(1).await.unwrap();
+    busy.query_drop("LOCK TABLES shop.sales READ")
+        .await
+        .unwrap();
+    shop.as_mut().unwrap().write(2).await.unwrap();
+    let (new, upstream) = (server(&pair.dir.path().join("3"), 182, 3), peer(&pair.sync));
+    new.copy(&peer(&pair.primary), false).await.unwrap();
+    let (followed, ()) = tokio::join!(new.follow(&upstream, false), async {
+        sleep(Duration::from_secs(2)).await;
+        busy.query_drop("UNLOCK TABLES").await.unwrap();
+    });
+    followed.unwrap();
+    until("it is attached", || async {
+        new.link().await.unwrap() == Link::Follows { is_attached: true }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_copy_of_mariadb_that_still_applies_writes_goes_on_behind_them() {
     let pair = Pair::start(68).await;
     let primary = peer(&pair.primary);

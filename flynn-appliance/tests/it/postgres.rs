@@ -426,6 +426,40 @@ async fn a_former_primary_is_repaired_only_when_its_successor_is_promoted() {
     }
 }
 
+/// It would otherwise count as detached, and be copied anew.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_that_applies_a_backlog_without_a_receiver_reports_its_progress() {
+    let dir = directory();
+    let [primary, copy] = [1, 2].map(|number| {
+        let dir = dir.path().join(number.to_string());
+        Postgres::new(dir, address(52, 10 + number), Secret::new(SECRET)).unwrap()
+    });
+    primary.create().await.unwrap();
+    primary.lead(&Writes::Alone).await.unwrap();
+    create_shop(&peer(&primary).addr).await;
+    copy.copy(&peer(&primary), true).await.unwrap();
+    copy.follow(&peer(&primary), false).await.unwrap();
+    let reports = async |link: Link| {
+        let polls = async {
+            while copy.link().await.unwrap() != link {
+                sleep(Duration::from_millis(20)).await;
+            }
+        };
+        assert!(timeout(DEADLINE, polls).await.is_ok(), "never {link:?}");
+    };
+    let run = async |sql| connect(&copy).await.batch_execute(sql).await.unwrap();
+    reports(Link::Follows { is_attached: true }).await;
+    run("SELECT pg_wal_replay_pause()").await;
+    let write = "CREATE TABLE backlog ()";
+    connect(&primary).await.batch_execute(write).await.unwrap();
+    primary.stop(Stop::Cleanly).await.unwrap();
+    reports(Link::Follows { is_attached: false }).await;
+    run("SELECT pg_wal_replay_resume()").await;
+    reports(Link::Copying).await;
+    reports(Link::Follows { is_attached: false }).await;
+    copy.stop(Stop::AtOnce).await.unwrap();
+}
+
 /// Its receiver keeps running, and fetches the end of the old timeline again and again.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_that_is_past_the_fork_of_its_upstreams_timeline_is_not_attached() {

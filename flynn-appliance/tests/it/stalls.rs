@@ -527,6 +527,20 @@ async fn an_empty_member_founds_no_cluster_beside_one_that_got_its_data_after_it
     assert_eq!((status.state, status.peers.len()), (None, 2));
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_long_copy_goes_on_when_its_upstream_leaves() {
+    let store = Store::new();
+    let mut all = three(&store).await;
+    let server = Server::new(4, Some(Arc::clone(&all[0].1)));
+    server.copy_s.store(100, SeqCst);
+    let joiner = start(&store, settings(), &server);
+    sleep(Duration::from_secs(90)).await;
+    all.remove(2).0.shutdown().await;
+    sleep(Duration::from_secs(15)).await;
+    let state = joiner.status().borrow().state.clone();
+    assert!(state.unwrap().asyncs.contains(&server.id));
+}
+
 fn service() -> ServiceName {
     ServiceName::parse("db").unwrap()
 }

@@ -34,6 +34,8 @@ pub(super) struct Server {
     pub(super) recovery_s: AtomicU64,
     /// How long it takes to stop.
     pub(super) stop_s: AtomicU64,
+    /// How long it takes to copy.
+    pub(super) copy_s: AtomicU64,
     pub(super) stops: AtomicU32,
     pub(super) is_stalled: AtomicBool,
     /// Does it hang until it is stopped? A primary does when it is to lead, a copy when it is asked for its link.
@@ -61,6 +63,7 @@ impl Server {
             recovered_at: Mutex::new(None),
             recovery_s: AtomicU64::new(0),
             stop_s: AtomicU64::new(0),
+            copy_s: AtomicU64::new(0),
             stops: AtomicU32::new(0),
             is_stalled: AtomicBool::new(false),
             hangs: AtomicBool::new(false),
@@ -130,6 +133,9 @@ impl Datastore for Server {
                 output: "no space is left".to_owned(),
             });
         }
+        sleep(Duration::from_secs(self.copy_s.load(SeqCst))).await;
+        // The next join reuses the data.
+        self.copy_s.store(0, SeqCst);
         Ok(())
     }
     async fn link(&self) -> flynn_appliance::Result<Link> {

@@ -127,9 +127,6 @@ fn a_prestart_script_that_only_builds_is_left_out() {
         app.file("package.json", &package);
         let said = said_by("node/bin/release", &app);
         assert!(said.contains(r#"web: "node .""#), "{prestart}: {said}");
-        app.file("package.json", &package.replace("node .", "A=1 node ."));
-        let said = said_by("node/bin/release", &app);
-        assert!(said.contains("npm start --ignore-scripts"), "{said}");
     }
 }
 

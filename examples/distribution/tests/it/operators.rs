@@ -19,11 +19,12 @@ pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
 };
 
 fn what_if_tells_what_would_become_of_jobs_and_changes_nothing(cluster: &Cluster) -> Result<()> {
-    let wanted = |cluster: &Cluster| cluster.flynn(&["-a", "controller", "scale"]);
+    pushed(cluster, "runner")?;
+    let wanted = |cluster: &Cluster| cluster.flynn(&["-a", "runner", "scale"]);
     let before = wanted(cluster)?;
     let outcome = cluster.host_json(
         0,
-        &["what-if", "lose host host3", "scale controller.web to 500"],
+        &["what-if", "lose host host3", "scale runner.web to 500"],
     )?;
     let fates = outcome["jobs"].as_array().context("fates are a list")?;
     let from_host3 = |fate: &&Value| fate["from"] == "host3";
@@ -32,13 +33,13 @@ fn what_if_tells_what_would_become_of_jobs_and_changes_nothing(cluster: &Cluster
         fates.iter().all(|fate| fate["to"] != "host3"),
         "something would be placed on a lost host: {outcome}"
     );
-    let started = |fate: &&Value| fate["group"] == "controller.web" && fate["from"].is_null();
+    let started = |fate: &&Value| fate["group"] == "runner.web" && fate["from"].is_null();
     let started = fates.iter().filter(started);
     let started: Option<u64> = started.map(|fate| fate["jobs"].as_u64()).sum();
     ensure!(started > Some(10), "{outcome}");
     // Nobody tests on machines with room for so many, and the report says what is lacking.
     let unplaced = outcome["unplaced"].as_array().context("it is a list")?;
-    let unplaced = unplaced.iter().find(|it| it["group"] == "controller.web");
+    let unplaced = unplaced.iter().find(|it| it["group"] == "runner.web");
     let why = &unplaced.context("all were placed")?["why"];
     says(&why.to_string(), &["hosts can take it", "is free"])?;
 
@@ -60,7 +61,7 @@ fn what_if_tells_what_would_become_of_jobs_and_changes_nothing(cluster: &Cluster
         &String::from_utf8_lossy(&report.stdout),
         &["If you drain host host2", " from host2"],
     )?;
-    ensure!(wanted(cluster)? == before, "it scaled the controller");
+    ensure!(wanted(cluster)? == before, "it scaled the app");
     let hosts = cluster.host_rows(0, &["list"])?;
     ensure!(
         hosts.iter().all(|host| host["state"] == "up"),

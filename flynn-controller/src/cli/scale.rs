@@ -240,6 +240,8 @@ impl<'a> Report<'a> {
         };
         Some(match (job.state, &job.host_error) {
             (JobState::Blocked, Some(why)) => format!("  {name} is blocked: {why}"),
+            // The record of blocked jobs ends when they are placed.
+            (JobState::Down, _) if name == job.process_type => return None,
             (state, _) => format!("  {old}{name} is {state}"),
         })
     }
@@ -298,6 +300,14 @@ mod tests {
             state,
             ..Job::default()
         }
+    }
+
+    #[test]
+    fn blocked_jobs_that_find_room_are_not_told_as_down() {
+        let counts = Counts::from([("web".to_owned(), 1)]);
+        let mut report = Report::new("r2", &counts, &[]);
+        assert!(report.line(&job("a", "web", JobState::Blocked)).is_some());
+        assert_eq!(report.line(&job("a", "web", JobState::Down)), None);
     }
 
     #[test]

@@ -136,9 +136,25 @@ async fn a_new_password_reaches_an_app_that_has_only_its_own_copy_of_the_url() {
     for name in release.unwrap().env.keys() {
         user.says(&format!("-a shop env unset {name}")).await;
     }
+    let current = async || {
+        let release = world.platform.current_release("shop").await.unwrap();
+        release.unwrap().name()
+    };
+    let before = current().await;
     user.says("-a shop resource rotate pg").await;
     let url = user.says("-a shop env get DB --reveal").await;
     assert_eq!(url.trim(), "postgres://:password-2@databases");
+
+    user.says(&format!("-a shop release rollback {before} -y"))
+        .await;
+    assert_eq!(user.says("-a shop env get DB --reveal").await, url);
+
+    // A release with the present secret needs no copy.
+    let renewed = current().await;
+    user.says("-a shop env set OTHER=1").await;
+    user.says(&format!("-a shop release rollback {renewed} -y"))
+        .await;
+    assert_eq!(current().await, renewed);
 }
 
 #[tokio::test]

@@ -111,6 +111,14 @@ impl Rollback {
             warnings.push(format!(
                 "A database's password has changed since {name}: a copy with the new one is deployed."
             ));
+        } else if databases
+            .iter()
+            .any(|it| may_hide_former_password(it, current, old))
+        {
+            release.id.clear();
+            warnings.push(format!(
+                "A variable of {name} may have a database's former password: a copy is deployed, in which the present one replaces it."
+            ));
         }
         for database in others.iter().filter(|it| !it.apps.contains(&app.id)) {
             let is_in = |env: &Env| {
@@ -206,6 +214,22 @@ impl Rollback {
         });
         self.warnings.iter().cloned().chain(command).collect()
     }
+}
+
+/// May `old` have a former password of `database` in a variable that a user has written? Only the controller can see it there,
+/// and it replaces the password only in a new release.
+fn may_hide_former_password(database: &Resource, current: &Release, old: &Release) -> bool {
+    let has_password = |env: &Env| {
+        env.values()
+            .any(|it| secret::owner(it) == Some(&database.id))
+    };
+    let present: BTreeSet<&String> = current.envs().flat_map(|it| it.values()).collect();
+    let mut values = old.envs().flat_map(|it| it.values());
+    !database.former_envs.is_empty()
+        && has_password(&database.env)
+        // The database's own variables show whether the release is older than the password.
+        && !has_password(&old.env)
+        && values.any(|it| !present.contains(it))
 }
 
 /// The variables that differ between two releases: first the app's, then those of process types, as `TOKEN of worker`.

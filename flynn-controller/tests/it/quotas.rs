@@ -1,5 +1,6 @@
 //! The quotas of teams bind every way to get more, and no way to keep what a team has.
 
+mod autoscale;
 mod loopholes;
 
 use std::{

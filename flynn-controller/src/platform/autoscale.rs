@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use flynn_sched::ClusterState;
-use futures::TryFutureExt as _;
 
 use super::Platform;
 use crate::{
@@ -184,17 +183,20 @@ impl Platform {
         if counts.is_empty() {
             return Ok(());
         }
-        // Measuring takes a while. Do not undo a scale or a deployment that came meanwhile.
+        // Measuring takes a while. Do not ask the quota for outdated counts: it records its refusals.
         let app_now = self.app(&app.id).await?;
         let formation_now = self.store.formation(&app.id, &release.id).await?;
         let is_same = formation_now.is_some_and(|now| now.processes == formation.processes);
         if app_now.release != app.release || !is_same {
             return Ok(());
         }
-        let platform = self.for_caller(Caller::platform("autoscaler"));
-        let scale = |counts| {
+        let platform = &self.for_caller(Caller::platform("autoscaler"));
+        let scale = |counts: Counts| {
+            // A person may scale one of these types while this request waits for the team's lock.
+            let mut seen = formation.processes.clone();
+            seen.retain(|name, _| counts.contains_key(name));
             let request = ScaleRequest::to(&app.id, &release.id, counts).while_current();
-            platform.scale(request).map_ok(drop)
+            async move { platform.scale_from(&seen, request).await.map(drop) }
         };
         let mut scaled = scale(counts.clone()).await;
         if matches!(scaled, Err(Error::Invalid { .. })) {
@@ -209,7 +211,7 @@ impl Platform {
             }
         }
         match scaled {
-            // While the app is deployed, its counts belong to the deployment.
+            // A deployment or a person has taken over the counts.
             Err(Error::Conflict { .. }) => Ok(()),
             scaled => scaled,
         }

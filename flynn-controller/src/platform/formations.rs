@@ -44,7 +44,16 @@ impl Platform {
     ///
     /// See [`Store::scale`](crate::Store::scale); [`Error::Invalid`] also for more jobs than the app's
     /// [share](App::share) of the cluster has room for.
-    pub async fn scale(&self, mut request: ScaleRequest) -> Result<ScaleRequest> {
+    pub async fn scale(&self, request: ScaleRequest) -> Result<ScaleRequest> {
+        self.scale_from(&Counts::new(), request).await
+    }
+
+    /// The same, but [`Error::Conflict`] unless the types in `seen` still have those counts.
+    pub(super) async fn scale_from(
+        &self,
+        seen: &Counts,
+        mut request: ScaleRequest,
+    ) -> Result<ScaleRequest> {
         let app = self.app_for(Role::Developer, &request.app).await?;
 
         if request.state != ScaleState::Pending {
@@ -116,7 +125,7 @@ impl Platform {
         self.make_named_volumes(&app, &release, &wanted).await?;
         request.app = release.app_id;
         request.release = release.id;
-        self.store.scale(request).await
+        self.store.scale_from(seen, request).await
     }
 
     /// Sets the counts of a formation; types of the release that are not named go to zero.

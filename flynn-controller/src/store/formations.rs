@@ -32,6 +32,15 @@ impl Store {
     /// for process types that the release does not have, [`Error::Conflict`] while the release
     /// is part of a running deployment, or is not the current one although the request asks for that.
     pub async fn scale(&self, request: ScaleRequest) -> Result<ScaleRequest> {
+        self.scale_from(&Counts::new(), request).await
+    }
+
+    /// The same, but [`Error::Conflict`] unless the types in `seen` still have those counts.
+    pub(crate) async fn scale_from(
+        &self,
+        seen: &Counts,
+        request: ScaleRequest,
+    ) -> Result<ScaleRequest> {
         self.change(&request.app, || async {
             let stored = self.existing_app(&request.app).await?;
             let app = &stored.value;
@@ -53,6 +62,15 @@ impl Store {
             let request = self
                 .plan_scale(&mut txn, app, &release.value, request.clone())
                 .await?;
+            let before = request.old_processes.clone().unwrap_or_default();
+            if seen
+                .iter()
+                .any(|(name, count)| before.get(name) != Some(count))
+            {
+                return Err(Error::Conflict {
+                    why: format!("{} has just been scaled: try again", app.name),
+                });
+            }
             Ok((txn, request))
         })
         .await

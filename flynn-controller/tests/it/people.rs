@@ -11,8 +11,8 @@ use std::{
 };
 
 use axum::http::{StatusCode, header};
-use flynn_controller::model::{App, EventKind, EventQuery};
-use flynn_discovery::backend::{Condition, Prefix, list_all};
+use flynn_controller::model::{App, EventKind, EventQuery, Login};
+use flynn_discovery::backend::{Condition, Key, Prefix, list_all};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
     sync::mpsc,
@@ -404,6 +404,55 @@ async fn passwords_and_tokens_are_made_listed_and_ended() {
     has(&listed, " ago");
     ann.says("token --for build remove nightly").await;
     assert!(caller().await.is_none());
+}
+
+/// Stores 49 more tokens of ann. They are like her newest one, but for their ids, and were never used.
+async fn copy_newest_token(world: &World, expires_at: &str) {
+    let key = Key::parse("controller/people/accounts/ann").unwrap();
+    let stored = world.backend.get(&key).await.unwrap().unwrap();
+    let mut record: serde_json::Value = serde_json::from_slice(&stored.value).unwrap();
+    let tokens = record["tokens"].as_array_mut().unwrap();
+    let mut token = tokens.last().unwrap()["token"].clone();
+    token["expires_at"] = expires_at.into();
+    token["last_used_at"] = serde_json::Value::Null;
+    for id in 0..49 {
+        token["id"] = id.to_string().into();
+        tokens.push(serde_json::json!({ "token": token }));
+    }
+    let value = record.to_string().into();
+    world
+        .backend
+        .put(&key, value, Condition::Any)
+        .await
+        .unwrap();
+}
+
+#[tokio::test]
+async fn a_token_that_has_ended_makes_room_for_a_new_one() {
+    let mut world = World::with_hosts(0).await;
+    let root = world.user().await;
+    let ann = User::invited(&root.says("user invite ann admin --everywhere").await).await;
+    let first = ann.says("token create script").await;
+    copy_newest_token(&world, "2020-01-01T00:00:00Z").await;
+    ann.says("token create more").await;
+    let caller = world.platform.caller_with(first.trim()).await.unwrap();
+    assert!(caller.is_some());
+}
+
+#[tokio::test]
+async fn a_login_in_use_outlasts_newer_ones_that_are_not() {
+    let mut world = World::with_hosts(0).await;
+    let root = world.user().await;
+    let ann = User::invited(&root.says("user invite ann admin --everywhere").await).await;
+    copy_newest_token(&world, "2999-01-01T00:00:00Z").await;
+    ann.says("whoami").await;
+    let login = Login {
+        name: "ann".to_owned(),
+        password: PASSWORD.to_owned(),
+        new_password: None,
+    };
+    world.platform.login(login, None).await.unwrap();
+    assert_eq!(ann.says("token").await.matches("login").count(), 50);
 }
 
 #[tokio::test]

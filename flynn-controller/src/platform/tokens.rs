@@ -22,7 +22,8 @@ pub const LOGIN_LASTS: Duration = Duration::from_secs(30 * DAY);
 pub const INVITATION_LASTS: Duration = Duration::from_secs(7 * DAY);
 const DAY: u64 = 24 * 60 * 60;
 
-/// How many tokens an account may have, and as many logins. The oldest login makes room for a new one.
+/// How many tokens an account may have, and as many logins. A token that has ended makes room for a new one, and so does the
+/// login that was unused for the longest time.
 const MAX_TOKENS: usize = 50;
 /// How many SSH keys an account may have: all go in the transaction that removes it.
 const MAX_KEYS: usize = 20;
@@ -173,13 +174,15 @@ impl Platform {
                 (record.invitation, record.account.is_invited, room) = (None, false, 0);
             }
             let is_login = |it: &TokenRecord| it.token.name == Token::LOGIN;
-            let logins = record.tokens.iter().filter(|it| is_login(it)).count();
-            let oldest = record.tokens.extract_if(.., |it| is_login(it));
-            oldest.take(logins.saturating_sub(room)).for_each(drop);
             let now = Time::now();
             record
                 .tokens
                 .retain(|it| !(is_login(it) && it.token.has_ended(now)));
+            let mut logins = record.tokens.clone();
+            logins.retain(is_login);
+            logins.sort_by_key(|it| it.token.last_used_at.or(it.token.created_at));
+            logins.truncate(logins.len().saturating_sub(room));
+            record.tokens.retain(|it| !logins.contains(it));
             record.tokens.push(token.clone());
             Ok(())
         };
@@ -278,13 +281,15 @@ impl Platform {
         }
         issued.token = token.token.clone();
         let change = |record: &mut AccountRecord| {
-            let made = record
-                .tokens
-                .iter()
-                .filter(|it| it.token.name != Token::LOGIN);
-            if made.count() >= MAX_TOKENS {
-                let why = format!("{account} has {MAX_TOKENS} tokens already: remove one first");
-                return Err(Error::Conflict { why });
+            let is_made = |it: &TokenRecord| it.token.name != Token::LOGIN;
+            if record.tokens.iter().filter(|it| is_made(it)).count() >= MAX_TOKENS {
+                let has_ended = |it: &TokenRecord| is_made(it) && it.token.has_ended(Time::now());
+                let Some(ended) = record.tokens.iter().position(has_ended) else {
+                    let why =
+                        format!("{account} has {MAX_TOKENS} tokens already: remove one first");
+                    return Err(Error::Conflict { why });
+                };
+                record.tokens.remove(ended);
             }
             record.tokens.push(token.clone());
             Ok(())

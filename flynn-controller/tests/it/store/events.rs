@@ -1,11 +1,17 @@
 //! Events, and the catalog that follows the changes they tell of.
 
+use std::{sync::Arc, time::Duration};
+
+use flynn_discovery::{
+    Backend,
+    backend::{MemoryBackend, Op, Prefix, list_all},
+};
 use futures::{StreamExt as _, stream::BoxStream};
 
 use super::{a_release, an_app, store, to};
-use crate::world::DEADLINE;
+use crate::{faulty::Faulty, world::DEADLINE};
 use flynn_controller::{
-    Result,
+    Result, Store,
     model::{Event, EventKind, EventQuery},
     store::NewEvent,
 };
@@ -134,6 +140,30 @@ async fn a_watch_from_now_on_has_no_past() {
     };
     assert!(first > 5, "{first} was written before");
     assert_eq!(second, first + 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_watch_misses_nothing_after_the_store_went_back_to_older_data() {
+    let mut resetting = Faulty::over(Arc::new(MemoryBackend::new()));
+    resetting.watch_length = 1;
+    let backend: Arc<dyn Backend> = Arc::new(resetting);
+    let store = Store::new(Arc::clone(&backend));
+    let all = Prefix::parse("controller/").unwrap();
+    for n in 0..5 {
+        store.record(ping(n)).await.unwrap();
+    }
+    next(&mut store.watch_events(Some(0))).await;
+
+    let lost = list_all(&*backend, &all).await.unwrap();
+    let ops = lost.into_iter().map(|it| Op::delete(it.key)).collect();
+    backend.commit(Vec::new(), ops).await.unwrap();
+    let mut events = store.watch_events(None);
+    let (heard, written) = tokio::join!(next(&mut events), async {
+        // Time is paused, so the watch has been reset when this ends.
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        store.record(ping(9)).await.unwrap()
+    });
+    assert_eq!((heard.id, written.id), (1, 1));
 }
 
 /// The newest is always said.

@@ -245,7 +245,12 @@ async fn announce(
             continue;
         };
         let entries: Vec<Entry> = match event {
-            Ok(WatchEvent::Reset { entries, .. }) => entries,
+            Ok(WatchEvent::Reset { entries, .. }) => {
+                // A store that was restored from an older copy gives the lost numbers to new events.
+                let newest = entries.iter().rev().find_map(readable);
+                head = head.min(Some(newest.map_or(0, |event| event.id)));
+                entries
+            }
             Ok(WatchEvent::Changes { changes, .. }) => {
                 let puts = changes.into_iter().filter_map(|change| match change {
                     Change::Put(entry) => Some(entry),

@@ -146,6 +146,14 @@ async fn a_token_makes_no_token_and_no_invitation_that_would_outlive_it() {
             has(&told(token, args).await, "would outlive this token");
         }
     }
+    root.says("-a shop user add-service deploy developer").await;
+    let of_deploy = root.says("token create --for deploy ci").await;
+    for token in [&of_deploy, &weak] {
+        has(
+            &told(token, "token create more").await,
+            "would outlive this token",
+        );
+    }
     has(
         &told(&weak, "-a shop env").await,
         "this token's scope lacks",

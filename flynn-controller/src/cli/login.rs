@@ -120,13 +120,12 @@ pub(super) async fn token(
         Some(account) => account,
         None => client.rights().await?.name,
     };
-    let tokens = about(
-        &format!("account {account}"),
-        hint,
-        client.tokens(&account).await,
-    )?;
+    let what = format!("account {account}");
     match command.unwrap_or(TokenCommand::List) {
-        TokenCommand::List => context.format.print(&tokens, |tokens| list(tokens)),
+        TokenCommand::List => {
+            let tokens = about(&what, hint, client.tokens(&account).await)?;
+            context.format.print(&tokens, |tokens| list(tokens))
+        }
         TokenCommand::Create {
             name,
             role,
@@ -144,7 +143,7 @@ pub(super) async fn token(
                 expires_at: end_of(&expires)?,
                 ..Token::default()
             };
-            let issued = client.create_token(&account, &wanted).await?;
+            let issued = about(&what, hint, client.create_token(&account, &wanted).await)?;
             note(&format!(
                 "The token is shown only now. It is the password for git over HTTPS and docker login. For `flynn`, put it into FLYNN_TOKEN, after:\n{}",
                 add_command(context.cluster()?)
@@ -152,6 +151,7 @@ pub(super) async fn token(
             context.format.print(&issued, |it| it.secret.clone())
         }
         TokenCommand::Remove { token: named } => {
+            let tokens = about(&what, hint, client.tokens(&account).await)?;
             let found = tokens
                 .iter()
                 .filter(|it| it.id == named || it.name == named);

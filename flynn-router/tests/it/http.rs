@@ -331,6 +331,41 @@ async fn a_sticky_route_leads_a_client_back_to_its_backend() {
 }
 
 #[tokio::test]
+async fn sticky_routes_of_one_domain_keep_each_others_backends() {
+    let mut scene = Scene::new();
+    for (path, name) in [("/", "www"), ("/api", "api"), ("/admin", "www")] {
+        let route = http("test", name).with_path(PathPrefix::parse(path).unwrap());
+        scene = scene.route(route.with_sticky()).await;
+    }
+    let mut backends = Vec::new();
+    for (name, text) in [("www", "a"), ("www", "b"), ("api", "c"), ("api", "d")] {
+        let backend = Backend::named(text).await;
+        scene = scene.instance(name, backend.addr).await;
+        backends.push(backend);
+    }
+    let stage = scene.start().await;
+    let mut client = stage.connect().await;
+    let mut cookie = "_backend=junk".to_owned();
+    // Returns who answered, and whether the cookie has changed.
+    let mut visit = async |path: &str| {
+        let request = format!("GET {path} HTTP/1.1\r\nHost: test\r\nCookie: {cookie}\r\n\r\n");
+        client.send(request).await;
+        let response = client.response().await;
+        let new = response.header("set-cookie");
+        if let Some(new) = new {
+            assert!(!new.contains("junk"), "{new}");
+            new.split(';').next().unwrap().clone_into(&mut cookie);
+        }
+        (response.text(), new.is_some())
+    };
+    let (www, _) = visit("/admin").await;
+    let (api, _) = visit("/api").await;
+    for (path, backend) in [("/", &www), ("/api", &api), ("/admin", &www)] {
+        assert_eq!(visit(path).await, (backend.clone(), false), "{path}");
+    }
+}
+
+#[tokio::test]
 async fn a_leader_route_goes_to_the_leader() {
     let (a, b) = tokio::join!(Backend::named("a"), Backend::named("b"));
     let scene = Scene::new().route(http("test", "www").with_leader()).await;

@@ -145,7 +145,8 @@ pub(crate) struct HttpTarget {
     /// Shared by all HTTP routes of its owner.
     pub(crate) open_requests: Arc<OpenRequests>,
     pub(crate) leader: bool,
-    pub(crate) sticky: bool,
+    /// On a sticky route, the cookie prefix of each of its services.
+    pub(crate) sticky: Option<Vec<String>>,
     pub(crate) disable_keep_alives: bool,
     pub(crate) hsts: bool,
     /// `None` if the route has no filters.

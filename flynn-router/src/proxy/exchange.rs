@@ -6,6 +6,7 @@ mod answering;
 mod receiving;
 mod request;
 mod sending;
+mod sticky_cookie;
 
 use std::{
     pin::pin,
@@ -38,9 +39,6 @@ use crate::{
     service::{Criteria, HowTried, Service, Tried},
     timer::{Elapsed, Timer},
 };
-
-/// The cookie of sticky routes.
-const COOKIE: &str = "_backend";
 
 /// The state and buffers of a request. They are reused for the next request of the connection.
 #[derive(Debug)]
@@ -237,7 +235,7 @@ impl Exchange {
             Err(answer) => self.answer_unforwarded(client, &mut access, &answer).await,
             Ok(target) => match self.prepare(target) {
                 Ok(request) => {
-                    let via = target.choose(request.sticky.as_deref());
+                    let via = target.choose(request.sticky_endpoint());
                     counts = Some(&via.counts);
                     let service = &via.service;
                     self.forward(client, target, service, &request, &mut access)
@@ -352,7 +350,7 @@ impl Exchange {
             let view = service.view();
             let criteria = Criteria {
                 leader: target.leader,
-                sticky: request.sticky.as_deref(),
+                sticky: request.sticky_endpoint(),
                 random: rand::random(),
                 now,
             };

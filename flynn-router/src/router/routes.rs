@@ -179,13 +179,14 @@ impl Follower {
     fn http_target(&self, route: &Route, rule: &HttpRule, known: &[KnownRoute]) -> HttpTarget {
         let timeout = rule.policy.timeout_ms;
         let timeout = timeout.map(|ms| Duration::from_millis(ms.get()));
+        let prefix = |it: &KnownRoute| self.parts.cookie_key.service(it.via.service.name());
         HttpTarget {
             own: known[0].via.clone(),
             parent: route.parent_ref.clone(),
             owner: owner(route).into(),
             open_requests: Arc::clone(&self.open_requests[owner(route)]),
             leader: route.leader,
-            sticky: rule.sticky,
+            sticky: rule.sticky.then(|| known.iter().map(prefix).collect()),
             disable_keep_alives: rule.disable_keep_alives,
             hsts: rule.hsts,
             is_guarded: rule.policy.is_closed()

@@ -12,7 +12,7 @@ use futures::FutureExt as _;
 use jiff::Timestamp;
 use tokio::{io::AsyncReadExt as _, net::TcpStream, time::Instant};
 
-use super::{Access, COOKIE, ClientFault, Outcome, Progress, request::Request, wait_for_body};
+use super::{Access, ClientFault, Outcome, Progress, request::Request, wait_for_body};
 use crate::{
     body::{Body, Framing, Part},
     buffer::Buffer,
@@ -404,8 +404,7 @@ impl Receiving<'_> {
     /// The sticky cookie to set, unless the client has the right one already.
     fn cookie(&self) -> Option<String> {
         let given = self.request.sticky.as_ref()?;
-        let value = self.endpoint.cookie();
-        (given != value).then(|| format!("{COOKIE}={value}; Path=/; HttpOnly; SameSite=Lax"))
+        given.update(self.endpoint.cookie())
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use super::{COOKIE, ClientFault, Exchange};
+use super::{ClientFault, Exchange, sticky_cookie::StickyCookie};
 use crate::{
     body::{BadChunk, Body, Framing},
     forward::{self, RequestFacts},
@@ -23,9 +23,16 @@ pub(super) struct Request {
     pub(super) max_body: u64,
     pub(super) response_timeout: Duration,
     /// What the client's cookie says, on a sticky route.
-    pub(super) sticky: Option<String>,
+    pub(super) sticky: Option<StickyCookie>,
     /// The client is told to use HTTPS only.
     pub(super) hsts: bool,
+}
+
+impl Request {
+    /// The endpoint that the client's cookie names, on a sticky route.
+    pub(super) fn sticky_endpoint(&self) -> Option<&str> {
+        self.sticky.as_ref().map(|it| it.endpoint.as_str())
+    }
 }
 
 impl Exchange {
@@ -34,9 +41,10 @@ impl Exchange {
         let bytes = self.down.bytes();
         let head = &self.head;
         let method = &bytes[head.method.clone()];
-        let sticky = target
-            .sticky
-            .then(|| forward::cookie(&head.fields, bytes, COOKIE));
+        let sticky = target.sticky.as_deref().map(|prefixes| {
+            let value = forward::cookie(&head.fields, bytes, StickyCookie::NAME);
+            StickyCookie::new(value.unwrap_or_default(), prefixes)
+        });
         let mut request = Request {
             is_head: method == b"HEAD",
             is_http_10: head.is_http_10,
@@ -49,7 +57,7 @@ impl Exchange {
                 _ => u64::MAX,
             },
             response_timeout: target.response_timeout,
-            sticky: sticky.map(|cookie| cookie.unwrap_or_default().to_owned()),
+            sticky,
             hsts: target.hsts && self.origin.scheme == "https",
         };
         let facts = RequestFacts {

@@ -215,6 +215,7 @@ async fn serve_static(root: PathBuf) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use flynn_receive::blob::{BlobName, PutOptions, body_of};
     use tokio::{net::TcpListener, time::timeout};
 
     use super::*;
@@ -229,5 +230,20 @@ mod tests {
         drop(listener);
         until_gone(router).await;
         timeout(minute, until_listening(router)).await.unwrap_err();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn blobs_that_were_handed_over_leave_no_work_for_the_next_start() {
+        let dir = tempfile::tempdir().unwrap();
+        let (old, new) = (dir.path().join("old"), dir.path().join("new"));
+        let former = FsBlobStore::open(&old).await.unwrap();
+        let hosts: Arc<dyn BlobStore> = Arc::new(FsBlobStore::open(new).await.unwrap());
+        let name = BlobName::parse("slugs/a.tgz").unwrap();
+        let put = former.put(&name, body_of("slug"), PutOptions::default());
+        put.await.unwrap();
+        let moving = hand_over(old.clone(), Arc::clone(&hosts)).await.unwrap();
+        moving.await.unwrap();
+        hosts.head(&name).await.unwrap();
+        assert!(!old.exists());
     }
 }

@@ -16,7 +16,7 @@ use flynn_discovery::{
 };
 use flynn_receive::{
     Receiver, StaticServer,
-    blob::{BlobServer, BlobStore, FsBlobStore, copy_newer},
+    blob::{BlobServer, BlobStore, FsBlobStore, ListOptions, copy_newer, list_all},
     build::JobBuildRunner,
     builder::{build_env, main_in_job},
     garbage,
@@ -141,8 +141,10 @@ async fn receive(has_blob_port: bool) -> Result<()> {
 }
 
 /// Copies the blobs that a receiver of the previous release kept in `dir` to the hosts. Pushes wait for it.
+///
+/// Removes `dir` in the end, so that later starts do not depend on a list of all blobs.
 async fn hand_over(dir: PathBuf, blobs: Arc<dyn BlobStore>) -> Result<AbortOnDropHandle<()>> {
-    let former = FsBlobStore::open(dir).await?;
+    let former = FsBlobStore::open(&dir).await?;
     let copied = copy_newer(&former, &*blobs).await;
     let copied = copied
         .context("the hosts do not take over the blobs: have all of them run this release, with `flynn-host upgrade`")?;
@@ -150,7 +152,14 @@ async fn hand_over(dir: PathBuf, blobs: Arc<dyn BlobStore>) -> Result<AbortOnDro
     // The receiver that this one replaces may still finish a push with them.
     Ok(AbortOnDropHandle::new(tokio::spawn(async move {
         sleep(LONGEST_PUSH).await;
-        if let Err(error) = former.move_to(&*blobs).await {
+        let moving = async {
+            former.move_to(&*blobs).await?;
+            if list_all(&former, ListOptions::default()).await?.is_empty() {
+                tokio::fs::remove_dir_all(&dir).await?;
+            }
+            anyhow::Ok(())
+        };
+        if let Err(error) = moving.await {
             tracing::warn!(%error, "blobs that the hosts have stay here, too");
         }
     })))

@@ -237,6 +237,44 @@ async fn a_silent_member_delays_no_renewal_beyond_its_lease() {
     }
 }
 
+/// All calls to a member share one HTTP/2 connection, and unread messages count against its window.
+#[tokio::test]
+async fn watches_that_nobody_reads_stop_no_request() {
+    let Ok(backend) = Etcd(1).fresh().await else {
+        return; // the suite has said so
+    };
+    let key = Key::parse("key").unwrap();
+    let mut unread = Vec::new();
+    for _ in 0..4 {
+        let mut watch = backend.watch(&Prefix::root());
+        watch.next().await.unwrap().unwrap();
+        // A watch opens its stream only when it is asked for the first change.
+        backend.put(&key, "1".into(), Condition::Any).await.unwrap();
+        watch.next().await.unwrap().unwrap();
+        unread.push(watch);
+    }
+
+    let mut last = Revision(0);
+    for _ in 0..16 {
+        let value = vec![0_u8; 256 * 1024].into();
+        last = backend.put(&key, value, Condition::Any).await.unwrap();
+    }
+    let lease = backend.grant(Duration::from_secs(60)).await.unwrap().id;
+    backend.keep_alive(lease).await.unwrap();
+
+    // One watch catches up while the others stay unread.
+    let catching_up = async {
+        loop {
+            let event = unread[0].next().await.unwrap().unwrap();
+            if matches!(event, WatchEvent::Changes { revision, .. } if revision == last) {
+                break;
+            }
+        }
+    };
+    let caught_up = tokio::time::timeout(Duration::from_secs(60), catching_up).await;
+    caught_up.expect("the watch tells the last change");
+}
+
 #[tokio::test]
 async fn a_full_etcd_is_reported_in_plain_words() {
     if Etcd(1).fresh().await.is_err() {

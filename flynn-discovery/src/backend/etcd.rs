@@ -6,6 +6,7 @@
 mod fault;
 mod history;
 mod watch;
+mod window;
 
 use std::{
     collections::BTreeSet,
@@ -33,7 +34,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-use self::{fault::Fault, history::History, watch::Watch};
+use self::{fault::Fault, history::History, watch::Watch, window::WideWindow};
 use super::{
     Backend, Compare, Condition, Entry, Key, Lease, LeaseId, Limits, ListOptions, Op, Page, Prefix,
     Revision, StoreOptions, WatchEvent,
@@ -45,6 +46,8 @@ use crate::{Backoff, Error, Result, mutex::Mutex};
 /// Prefer a release since spring 2024. In older ones a leader whose disk hangs gets leases wrong (etcd's issue 15247).
 ///
 /// Requests go to the member that answered last. While it is silent, reads and renewals also go to the next one.
+///
+/// A watch that nobody reads holds up to 2 MiB. About 500 of those stop all requests to their member.
 ///
 /// Put it into a [`PrefixedBackend`](super::PrefixedBackend) where others use the cluster too.
 ///
@@ -347,7 +350,10 @@ impl Etcd {
         send: &(impl Fn(Client) -> BoxFuture<'static, Result<T, etcd_client::Error>> + Sync),
     ) -> Result<T, Fault> {
         let member = &self.members[member];
-        let connect = || Client::connect([&member.url], Some((*self.options).clone()));
+        let connect = || {
+            let options = Some((*self.options).clone());
+            Client::connect_with_balanced_channel([&member.url], options, WideWindow)
+        };
         let client = member.client.get_or_try_init(connect).await;
         let client = client.map_err(Fault::of_login)?;
         let answer = tokio::select! {

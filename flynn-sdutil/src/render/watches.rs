@@ -42,7 +42,8 @@ impl Watches {
             false => &self.registry,
         };
         for topic in topics.iter().filter(|topic| !old.contains(topic)) {
-            let answers = persistent(registry.clone(), topic.clone());
+            let registry = registry.clone();
+            let answers = persistent(topic.clone(), move |topic| answers(&registry, topic));
             self.followed.insert(topic.clone(), answers);
         }
     }
@@ -61,11 +62,13 @@ impl Watches {
 }
 
 /// A watch that starts again after an error.
-fn persistent(registry: Registry, topic: Topic) -> BoxStream<'static, Result<Value>> {
-    let backoff = Backoff::default();
-    let answers = answers(&registry, &topic);
-    stream::unfold((answers, backoff), move |(mut answers, mut backoff)| {
-        let (registry, topic) = (registry.clone(), topic.clone());
+fn persistent(
+    topic: Topic,
+    mut start: impl FnMut(&Topic) -> BoxStream<'static, Result<Value>> + Send + 'static,
+) -> BoxStream<'static, Result<Value>> {
+    let state = (start(&topic), start, Backoff::default());
+    stream::unfold(state, move |(mut answers, mut start, mut backoff)| {
+        let topic = topic.clone();
         async move {
             loop {
                 match answers.next().await {
@@ -73,11 +76,11 @@ fn persistent(registry: Registry, topic: Topic) -> BoxStream<'static, Result<Val
                         if answer.is_ok() {
                             backoff.reset();
                         }
-                        return Some((answer, (answers, backoff)));
+                        return Some((answer, (answers, start, backoff)));
                     }
                     None => {
                         backoff.wait().await;
-                        answers = self::answers(&registry, &topic);
+                        answers = start(&topic);
                     }
                 }
             }
@@ -108,5 +111,36 @@ fn answers(registry: &Registry, topic: &Topic) -> BoxStream<'static, Result<Valu
             .watch()
             .map(|routes| Ok(template::routes(routes?)))
             .boxed(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flynn_discovery::ServiceName;
+
+    use super::*;
+
+    /// Each of `watches` tells lists of these lengths, and ends. Returns the lengths of the first three answers.
+    async fn lengths(topic: Topic, watches: [Vec<usize>; 2]) -> Vec<usize> {
+        let mut watches = watches.into_iter();
+        let answers = persistent(topic, move |_| {
+            let lengths = watches.next().expect("three answers in two watches");
+            let list = |length: usize| Ok(vec!["a"; length].into_iter().collect::<Value>());
+            stream::iter(lengths).map(list).boxed()
+        });
+        let lengths = answers.map(|answer| answer.unwrap().len().unwrap());
+        lengths.take(3).collect().await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_routes_stay_when_a_new_watch_finds_none() {
+        let told = lengths(Topic::Routes, [vec![2], vec![0, 1, 0]]).await;
+        assert_eq!(told, [2, 1, 0]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_instances_go_when_a_new_watch_finds_none() {
+        let web = Topic::Service(ServiceName::parse("web").unwrap());
+        assert_eq!(lengths(web, [vec![2], vec![0, 1]]).await, [2, 0, 1]);
     }
 }

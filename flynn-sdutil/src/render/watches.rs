@@ -66,21 +66,29 @@ fn persistent(
     topic: Topic,
     mut start: impl FnMut(&Topic) -> BoxStream<'static, Result<Value>> + Send + 'static,
 ) -> BoxStream<'static, Result<Value>> {
-    let state = (start(&topic), start, Backoff::default());
-    stream::unfold(state, move |(mut answers, mut start, mut backoff)| {
+    let state = (start(&topic), start, Backoff::default(), false);
+    stream::unfold(state, move |state| {
+        let (mut answers, mut start, mut backoff, mut has_routes) = state;
         let topic = topic.clone();
         async move {
+            let mut is_new = false;
             loop {
                 match answers.next().await {
+                    // The route store does the same within one watch, and the router between two.
+                    Some(Ok(routes)) if is_new && has_routes && routes.len() == Some(0) => {
+                        tracing::error!("{LOST}");
+                    }
                     Some(answer) => {
-                        if answer.is_ok() {
+                        if let Ok(value) = &answer {
                             backoff.reset();
+                            has_routes = topic == Topic::Routes && value.len() != Some(0);
                         }
-                        return Some((answer, (answers, start, backoff)));
+                        return Some((answer, (answers, start, backoff, has_routes)));
                     }
                     None => {
                         backoff.wait().await;
                         answers = start(&topic);
+                        is_new = true;
                     }
                 }
             }
@@ -113,6 +121,9 @@ fn answers(registry: &Registry, topic: &Topic) -> BoxStream<'static, Result<Valu
             .boxed(),
     }
 }
+
+const LOST: &str =
+    "the store has lost all routes: restore it; the last known ones stay in the file";
 
 #[cfg(test)]
 mod tests {

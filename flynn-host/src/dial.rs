@@ -205,6 +205,11 @@ const SEND_BUFFER_BYTES: usize = 256 * 1024;
 #[cfg(test)]
 mod tests {
     use flynn_discovery::backend::{Condition, MemoryBackend};
+    use flynn_sched::{
+        HostId, Resources,
+        remote::{AdmittedWorker, worker_key},
+    };
+    use serde_json::json;
 
     use super::*;
 
@@ -228,6 +233,45 @@ mod tests {
             .unwrap();
         assert!(informed.connect().await.is_ok());
         assert!(dialer().connect().await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_host_whose_daemon_is_down_is_refused_at_its_true_address() {
+        const RECEIVER: &str = "127.0.0.99";
+        const OTHER: &str = "127.0.0.98";
+        let listener = std::net::TcpListener::bind((RECEIVER, 0)).unwrap();
+        let server = Server {
+            host: RECEIVER.to_owned(),
+            port: listener.local_addr().unwrap().port(),
+            is_tls: false,
+            authority: String::new(),
+        };
+        // The address that the host names, and the one that it was admitted with if it is a worker.
+        for (named, admitted, is_refused) in [
+            (RECEIVER, None, true),
+            (OTHER, None, false),
+            (OTHER, Some(RECEIVER), true),
+            (RECEIVER, Some(OTHER), false),
+        ] {
+            let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+            let peer = json!({ "key": format!("{}=", "A".repeat(43)), "addr": named });
+            let holder = json!({ "host": "down", "peer": peer }).to_string();
+            let subnet = NetworkKey::Subnet([10, 213, 5, 0].into()).key();
+            let put = store.put(&subnet, holder.into(), Condition::Any);
+            put.await.unwrap();
+            if let Some(addr) = admitted {
+                let worker = AdmittedWorker {
+                    addr: addr.to_owned(),
+                    capacity: Resources::default(),
+                };
+                let key = worker_key(&HostId::parse("down").unwrap());
+                let value = serde_json::to_vec(&worker).unwrap();
+                store.put(&key, value.into(), Condition::Any).await.unwrap();
+            }
+            let mut dialer = Dialer::new(&server, true, "127.0.0.1", &store);
+            let why = dialer.connect().await.err();
+            assert_eq!(why.is_some(), is_refused, "{named}, {admitted:?}: {why:?}");
+        }
     }
 
     #[test]

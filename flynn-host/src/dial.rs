@@ -28,7 +28,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::{
     BoxError,
-    network::{AddressRange, is_cloud_metadata},
+    network::{AddressRange, is_cloud_metadata, machine_addrs},
 };
 
 /// A connection, encrypted or not.
@@ -132,11 +132,14 @@ impl Dialer {
             .instances(&ServiceName::parse("flynn-host")?)
             .await?;
         let addrs = hosts.iter().filter_map(|it| it.addr.parse().ok());
+        // A host whose daemon is down is not registered, but its jobs and other programs still listen.
+        let machines = machine_addrs(&*self.store).await?;
         let range = self.store.get(&NetworkKey::Range.key()).await?;
         let range = range.map(|entry| String::from_utf8_lossy(&entry.value).parse());
         Ok(Cell {
             hosts: addrs
                 .map(|it: SocketAddr| it.ip())
+                .chain(machines)
                 .chain(self.own)
                 .collect(),
             jobs: range.transpose()?,

@@ -12,6 +12,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 pub use ports::default_range;
+#[cfg(feature = "dial")]
+pub(crate) use routed::machine_addrs;
 #[cfg(feature = "process")]
 pub use routed::{AddressRange, FloatingAddress, OpenPorts, RoutedNetwork};
 

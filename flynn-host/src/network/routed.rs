@@ -57,6 +57,8 @@ use flynn_sched::{
 use futures::{Stream, StreamExt as _, future::ready};
 use tokio::{sync::watch, task::JoinSet, time::timeout};
 
+#[cfg(feature = "dial")]
+pub(crate) use self::servers::machine_addrs;
 pub use self::{floating::FloatingAddress, range::AddressRange, rules::OpenPorts};
 
 use self::{devices::Devices, rules::Layout, subnet::Subnet, wireguard::WireGuard};

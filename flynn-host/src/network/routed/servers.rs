@@ -1,6 +1,6 @@
 //! Which hosts are servers. Only they have routers, so only they may connect to the jobs of other hosts.
 
-use std::{collections::BTreeSet, net::Ipv4Addr, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use flynn_discovery::{
     Backend, Error as StoreError,
@@ -21,9 +21,9 @@ pub(super) async fn follow(backend: Arc<dyn Backend>, plan: Arc<watch::Sender<Pl
         // A new watch each time, so that a flood of changes leaves no backlog.
         let mut changes = backend.watch(&NetworkKey::subnets());
         if let Some(Ok(WatchEvent::Reset { entries, .. })) = changes.next().await {
-            match read(&*backend, &entries).await {
-                Ok(servers) => {
-                    let servers = Some(servers);
+            match workers(&*backend).await {
+                Ok(workers) => {
+                    let servers = Some(server_gateways(&entries, &workers));
                     plan.send_if_modified(|plan| {
                         let is_new = plan.servers != servers;
                         plan.servers = servers;
@@ -40,13 +40,39 @@ pub(super) async fn follow(backend: Arc<dyn Backend>, plan: Arc<watch::Sender<Pl
     }
 }
 
-async fn read(backend: &dyn Backend, subnets: &[Entry]) -> Result<BTreeSet<Ipv4Addr>, StoreError> {
-    let workers = match list_all(backend, &Prefix::parse("cell/workers/")?).await {
-        // Servers of the previous release do not tell a worker. It admits all hosts until they are upgraded.
-        Err(StoreError::Denied { .. }) => Vec::new(),
-        workers => workers?,
+/// The addresses of the machines that have a subnet. A host keeps its subnet for a day after its daemon has stopped.
+#[cfg(feature = "dial")]
+pub(crate) async fn machine_addrs(
+    backend: &dyn Backend,
+) -> Result<Vec<std::net::IpAddr>, StoreError> {
+    use flynn_discovery::backend::Claim;
+    use flynn_sched::{
+        HostId,
+        remote::{AdmittedWorker, worker_key},
     };
-    Ok(server_gateways(subnets, &workers))
+
+    // In this order, so that no new worker passes for a server.
+    let subnets = list_all(backend, &NetworkKey::subnets()).await?;
+    let workers = workers(backend).await?;
+    let addr = |subnet: &Entry| {
+        let (_, peer) = super::subnet::peer(subnet)?;
+        let key = worker_key(&HostId::parse(Claim::owner(&subnet.value)?).ok()?);
+        let Some(worker) = workers.iter().find(|it| it.key == key) else {
+            return Some(peer.addr);
+        };
+        // An intruder on a worker can name any address in its subnet's record.
+        let admitted: AdmittedWorker = serde_json::from_slice(&worker.value).ok()?;
+        admitted.addr.parse().ok()
+    };
+    Ok(subnets.iter().filter_map(addr).collect())
+}
+
+async fn workers(backend: &dyn Backend) -> Result<Vec<Entry>, StoreError> {
+    match list_all(backend, &Prefix::parse("cell/workers/")?).await {
+        // Servers of the previous release do not tell a worker. It admits all hosts until they are upgraded.
+        Err(StoreError::Denied { .. }) => Ok(Vec::new()),
+        workers => workers,
+    }
 }
 
 /// The shortest time between two readings.

@@ -94,10 +94,8 @@ fn they_move_into_a_bucket_and_pushes_go_on() -> Result<()> {
     };
     let put = store.put(&key, serde_json::to_vec(&revoked)?.into(), Condition::Any);
     cluster.runtime.block_on(put)?;
-    eventually("the hosts to lose the bucket", || {
-        ensure!(slugs(&cluster, 0).is_err(), "they have it");
-        Ok(())
-    })?;
+    until_bucket_is_lost(&cluster)?;
+    a_forced_removal_asks_for_a_new_key(&cluster)?;
     checked(move_to(&cluster, &own, seaweedfs::SECRET)?, "a new key")?;
     eventually("the hosts to use the new key", || slugs(&cluster, 0))?;
 
@@ -124,12 +122,7 @@ fn they_move_into_a_bucket_and_pushes_go_on() -> Result<()> {
     };
     let put = store.put(&key, serde_json::to_vec(&gone)?.into(), Condition::Any);
     cluster.runtime.block_on(put)?;
-    for host in 0..3 {
-        eventually("the hosts to lose the bucket", || {
-            ensure!(slugs(&cluster, host).is_err(), "host {host} has it");
-            Ok(())
-        })?;
-    }
+    until_bucket_is_lost(&cluster)?;
     let (file, passphrase) = (cluster.dir().join("backup"), cluster.dir().join("phrase"));
     fs::write(&passphrase, "correct horse")?;
     let mut backup = cluster.flynn_host(0, &["backup", "--passphrase-file"]);
@@ -147,4 +140,23 @@ fn they_move_into_a_bucket_and_pushes_go_on() -> Result<()> {
     cluster.push(&repository)?;
     answers(&cluster, "hello", "three ")?;
     Ok(())
+}
+
+fn until_bucket_is_lost(cluster: &Cluster) -> Result<()> {
+    for host in 0..3 {
+        eventually("the hosts to lose the bucket", || {
+            ensure!(slugs(cluster, host).is_err(), "host {host} has it");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+/// Without the bucket, the build caches cannot be deleted, however often the command is repeated.
+fn a_forced_removal_asks_for_a_new_key(cluster: &Cluster) -> Result<()> {
+    let (store, worker) = (cluster.store()?, Key::parse("cell/workers/work1")?);
+    let put = store.put(&worker, Vec::new().into(), Condition::Any);
+    cluster.runtime.block_on(put)?;
+    let mut remove = cluster.flynn_host(0, &["remove", "--force", "work1"]);
+    refused(&remove.output()?, &["is locked out", "`flynn-host blobs`"])
 }

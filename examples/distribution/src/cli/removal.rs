@@ -117,7 +117,7 @@ pub(super) async fn remove(
         }
         if is_worker {
             let deleted = blobs::delete_build_caches(&operator).await;
-            deleted.context("the worker is locked out, but its build caches are not deleted: type this command again")?;
+            deleted.context("the worker is locked out, but its build caches are not deleted: type this command again, after `flynn-host blobs` with a new key if the bucket's key was revoked")?;
             note(
                 "The build caches of all apps are deleted. Builds that are under way fail: push again.",
             );

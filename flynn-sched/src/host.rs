@@ -56,7 +56,8 @@ pub struct Host {
     /// restarting may be replaced elsewhere.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unhealthy: Option<String>,
-    /// The addresses of the hosts that it hears nothing from on the jobs' network, dead ones included. Schedulers ignore this.
+    /// The addresses of the hosts that it hears nothing from on the jobs' network, dead ones included.
+    /// Only the rebalance scheduler reads this: it moves no job to a host that does not hear a live one.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub silent_peers: BTreeSet<String>,
     /// A number drawn at each start of the daemon, which tells a restart from a second host with the same id.

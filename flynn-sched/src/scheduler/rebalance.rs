@@ -121,7 +121,10 @@ impl Scheduler for RebalanceScheduler {
                 proposal.wake_at(&group.id, due_ms);
                 continue;
             }
-            let Some((job, host)) = self.best_move(cell, proposal, &group) else {
+            // The successor would pass its check on such a host, and no request would reach it.
+            let is_reached = |host: &HostId| cell.network_problem(host, now_ms).is_none();
+            let best = self.best_move(cell, proposal, &group);
+            let Some((job, host)) = best.filter(|(_, host)| is_reached(host)) else {
                 // A change of the hosts alone does not bring the group back.
                 proposal.wake_at(&group.id, rested_ms(now_ms));
                 continue;

@@ -80,3 +80,17 @@ fn jobs_that_are_replaced_in_their_own_room_are_not_moved() {
     run(&cell, 60 * MINUTE);
     assert_eq!(on_b(&cell), 0);
 }
+
+#[test]
+fn no_job_moves_to_a_host_that_is_cut_off_from_the_jobs_network() {
+    let cell = SimCluster::new(1);
+    let a = host("a", 100);
+    let mut b = host("b", 100);
+    b.silent_peers.insert(a.addr.clone());
+    cell.join(a).unwrap();
+    cell.put_group(group("web", GroupKind::Service { count: 4 }, 10));
+    cell.run(&mut [&mut ServiceScheduler::new()], MINUTE);
+    cell.join(b).unwrap();
+    run(&cell, 60 * MINUTE);
+    assert_eq!(on_b(&cell), 0);
+}

@@ -1,4 +1,4 @@
-//! The schedulers: services (and one-per-host services), batches.
+//! The schedulers: services (and one-per-host services), batches, crons and rebalancing.
 
 use std::{sync::Arc, time::Duration};
 

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     Error, Result,
-    deploy::{CANARY, DEFAULT_STRATEGY, DEFAULT_TIMEOUT, Rollout, Wait, has_jobs},
+    deploy::{CANARY, DEFAULT_STRATEGY, DEFAULT_TIMEOUT, ONE_DOWN_ONE_UP, Rollout, Wait, has_jobs},
     model::{
         App, Counts, Deployment, DeploymentEvent, DeploymentStatus, EventKind, Formation,
         NewDeployment, ProcessType, Release, Time,
@@ -402,8 +402,8 @@ impl Store {
     }
 
     /// Fails a deployment, with the cause and the last lines of the job to blame. The old release gets its formation back. The
-    /// new one keeps only the process types that it had before and that have not grown. A deployment that is over stays as it is.
-    /// Cancelling needs no claim.
+    /// new one keeps only the process types that it had before and that have not grown; none, if old jobs were stopped
+    /// to make room. A deployment that is over stays as it is. Cancelling needs no claim.
     ///
     /// # Errors
     ///
@@ -432,7 +432,14 @@ impl Store {
             // A type that has grown goes as a whole: only then do its jobs stand in until the old ones are up.
             kept.processes
                 .retain(|name, count| reached.get(name) <= Some(count));
-            if kept.is_active() {
+            // The new jobs may have taken the room of the old ones that were stopped for them.
+            let needs_room = failed.strategy == ONE_DOWN_ONE_UP
+                && stored.value.before.as_ref().is_some_and(|before| {
+                    let left = &stored.value.rollout.old;
+                    let mut counts = before.processes.iter();
+                    counts.any(|(name, count)| left.get(name).unwrap_or(&0) < count)
+                });
+            if kept.is_active() && !needs_room {
                 txn.put(formation_key(app, &kept.release)?, &kept)
                     .scaled(&kept, reached);
             } else {

@@ -678,3 +678,23 @@ async fn one_down_one_up_keeps_its_room_on_a_full_host() {
     let (next, _) = deploys(&world, &app, "ok").await;
     world.until_up(&next, "web", 1).await;
 }
+
+/// On a full host, the job that was scaled by hand has the room of the old one.
+#[tokio::test(start_paused = true)]
+async fn a_failed_one_down_one_up_also_stops_jobs_that_were_scaled_by_hand() {
+    let world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let (app, first) = running(&world, "one-down-one-up", 1).await;
+    let hanging = world.platform.create_release(release_of(&app, "hang"));
+    let hanging = hanging.await.unwrap();
+    world.platform.scale(scale_to(&hanging, 1)).await.unwrap();
+    let deployment = world.platform.deploy("blog", &hanging.id).await.unwrap();
+    let is_down = |state: &flynn_sched::ClusterState| live(state, &first, "web") == 0;
+    world.until("the old job has stopped", is_down).await;
+    let store = world.store();
+    let failed = store.fail_deployment(None, &deployment.id, "no", &[]);
+    failed.await.unwrap();
+    let formation = store.formation(&app.id, &hanging.id).await;
+    assert_eq!(formation.unwrap(), None);
+    world.until_up(&first, "web", 1).await;
+}

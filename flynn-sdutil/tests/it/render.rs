@@ -29,12 +29,14 @@ use tokio::{
     net::{TcpListener, TcpStream},
     process::{Child, Command},
     task::{JoinHandle, JoinSet},
+    time::Instant,
 };
 
 use crate::fixture::{Discovery, file, free_port, within};
 
 /// An app's job: a server that answers with its name, registered as a host would.
 struct Job {
+    name: &'static str,
     addr: String,
     registration: Registration,
     server: JoinHandle<()>,
@@ -57,6 +59,7 @@ impl Job {
         let options = RegisterOptions::default();
         let registration = registry.register(&service, instance, options).await;
         Self {
+            name,
             addr,
             registration: registration.unwrap(),
             server,
@@ -64,8 +67,8 @@ impl Job {
     }
 
     /// Ends as a host ends its jobs: out of discovery first, and stopped a second later. On a busy machine that second begins
-    /// when the proxy's file no longer names the job.
-    async fn stop(self, conf: &Path) {
+    /// when the proxy at `port` sends no new connection to the job.
+    async fn stop(self, conf: &Path, port: u16) {
         self.registration.deregister().await.unwrap();
         within("the job to leave the file", async {
             while file(conf).await.contains(&self.addr) {
@@ -73,6 +76,16 @@ impl Job {
             }
         })
         .await;
+        within("the proxy to leave the job", async {
+            let mut others = 0;
+            while others < 50 {
+                let answer = Client::new(port, "shop.test").get("/").await;
+                let is_other = answer.is_ok_and(|(_, by)| by != self.name);
+                others = if is_other { others + 1 } else { 0 };
+            }
+        })
+        .await;
+        // A replaced HAProxy still answers on its open connections for a second.
         tokio::time::sleep(Duration::from_secs(1)).await;
         self.server.abort();
     }
@@ -182,8 +195,13 @@ impl Load {
             running.spawn(async move {
                 let mut outcomes = Outcomes::default();
                 let mut client = Client::new(port, "shop.test");
+                let mut asked = Instant::now();
                 while !stop.load(Ordering::Relaxed) {
+                    let before = std::mem::replace(&mut asked, Instant::now());
+                    let is_kept = client.connection.is_some();
                     match client.get("/cart?id=1").await {
+                        // HAProxy closes a connection that was idle for a second, as on a busy machine.
+                        Err(_) if is_kept && before.elapsed() >= Duration::from_millis(990) => {}
                         Ok((200, by)) => {
                             outcomes.answered += 1;
                             outcomes.by.insert(by);
@@ -302,11 +320,11 @@ async fn jobs_come_and_go(
     let load = Load::start(port, clients);
     let second = Job::start(registry, "shop-web", "two").await;
     shop.wait_for("/", 200, "two").await;
-    first.stop(conf).await;
+    first.stop(conf, port).await;
     let third = Job::start(registry, "shop-web", "three").await;
     let fourth = Job::start(registry, "shop-web", "four").await;
-    tokio::join!(shop.wait_for("/", 200, "four"), second.stop(conf));
-    third.stop(conf).await;
+    tokio::join!(shop.wait_for("/", 200, "four"), second.stop(conf, port));
+    third.stop(conf, port).await;
     let outcomes = load.end().await;
     assert_eq!(outcomes.failed, Vec::<String>::new());
     assert!(outcomes.answered > 500, "{outcomes:?}");
@@ -383,7 +401,7 @@ async fn jobs_come_and_go(
     Client::new(port, "else")
         .wait_for("/", 404, "no route leads here")
         .await;
-    fourth.stop(conf).await;
+    fourth.stop(conf, port).await;
 }
 
 #[tokio::test]

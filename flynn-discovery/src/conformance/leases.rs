@@ -36,9 +36,10 @@ pub async fn a_lease_that_is_renewed_keeps_its_keys(backend: Arc<dyn Backend>) {
     let mut ttl = backend.limits().min_ttl.max(Duration::from_millis(500));
     // On a machine too busy to renew in time the lease may rightly be lost: once more, with more time.
     for _ in 0..5 {
+        // The lease runs before its answer arrives.
+        let mut renewed = Instant::now();
         let lease = backend.grant(ttl).await.unwrap().id;
         let begun = Instant::now();
-        let mut renewed = begun;
         let mut longest_pause = Duration::ZERO;
         let mut is_lost = backend
             .commit(vec![], vec![leased("a", lease)])

@@ -61,7 +61,7 @@ impl Databases for MariadbDatabases {
         );
         if !server.ask(&restoring).await?.is_empty() {
             return Err(Error::backup(
-                "a restore of the database has not ended: change the password after it",
+                "a restore of the database has not ended: wait for it, or restore again if it has failed",
             ));
         }
         let (user, password) = (identifier(user), hash(password.expose()));

@@ -29,7 +29,7 @@ pub(super) fn schedule(
         stop_first(cell, proposal, group, &scheduler.placer, &mut roster);
     }
     stop_surplus(cell, proposal, &roster, count);
-    let mut kept = release_leaving(cell, proposal, &roster, count);
+    let mut kept = release_leaving(cell, proposal, group, &roster, count);
     roster.clear_lost(cell, count == 0, proposal);
     // Each failure holds back one job, so a large service that keeps failing needs a longer history.
     let now_ms = proposal.now_ms();
@@ -229,6 +229,7 @@ fn awaits_confirmation(
 fn release_leaving<'s>(
     cell: &ClusterState,
     proposal: &mut Proposal<'_>,
+    group: &Group,
     roster: &Roster<'s>,
     count: usize,
 ) -> Vec<&'s Arc<Job>> {
@@ -238,17 +239,39 @@ fn release_leaving<'s>(
     if !up.is_empty() {
         serving.retain(|job| !awaits_confirmation(cell, proposal, &[*job]));
     }
+    // The program of a lineage may not tolerate two jobs at once: its successor may end for as long as the old job runs.
+    if !roster.leaving.is_empty() && group.lineage.is_none() {
+        serving.retain(|job| has_proven_itself(proposal, job));
+    }
     let keep = count.saturating_sub(serving.len());
     by_expendability(cell, &mut up);
     let released = up.len().saturating_sub(keep);
     let mut kept = up.split_off(released);
-    if roster.staying.len() >= count {
-        up.extend(down);
-    } else {
-        kept.extend(down);
+    for job in down {
+        // A job that moves only for balance may come up again, and its successor may never come up.
+        let is_needed = job.is_moving() && keep > 0 && !must_leave(job, cell.host(&job.host));
+        if is_needed || roster.staying.len() < count {
+            kept.push(job);
+        } else {
+            up.push(job);
+        }
     }
     for job in up {
         proposal.stop(&job.group, &job.id);
     }
     kept
+}
+
+/// Does a job that is up really work? One without a check is up as soon as it has started, also if it ends at once.
+/// If it is too early to say, asks to look again.
+fn has_proven_itself(proposal: &mut Proposal<'_>, job: &Job) -> bool {
+    let mut services = job.spec.ports.iter().flat_map(|port| &port.service);
+    let steady_ms = millis(ServiceScheduler::STEADY);
+    // `abs_diff`: clocks of hosts may differ.
+    let is_proven = services.any(|service| service.check.is_some())
+        || proposal.now_ms().abs_diff(job.status.since_ms) >= steady_ms;
+    if !is_proven {
+        proposal.wake_at(&job.group, job.status.since_ms.saturating_add(steady_ms));
+    }
+    is_proven
 }

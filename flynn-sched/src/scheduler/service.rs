@@ -35,6 +35,9 @@ impl ServiceScheduler {
     pub const LOST_GRACE: Duration = Duration::from_secs(2);
     /// How long jobs of a host that came back are given to report before their replacements may be stopped.
     pub const SETTLE: Duration = Duration::from_secs(5);
+    /// How long a service's job without a check must have been up before the job that it replaces stops.
+    /// Groups with a [`lineage`](Group::lineage) do not wait for that.
+    pub const STEADY: Duration = Duration::from_secs(3);
     /// How long the jobs of a lost host are kept for its return, and the host itself after that.
     pub const FORGET_AFTER: Duration = Duration::from_secs(600);
     /// How many ended jobs of each group are kept, for people and for the backoff. A service whose new jobs fail keeps up to one more

@@ -116,7 +116,7 @@ fn a_job_stays_on_a_draining_host_until_a_returned_host_has_confirmed_its_own() 
     // A simulated host needs at least 20 ms to report.
     run(&cell, Duration::from_millis(10));
     assert_eq!(cell.counters().stopped, 0, "{}", cell.log());
-    run(&cell, SECOND);
+    run(&cell, SECOND + ServiceScheduler::STEADY);
     assert_eq!((left_on(&cell, "a"), left_on(&cell, "b")), (1, 0));
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use flynn_sched::{
-    ClusterState, Exceeded, Group, GroupKind, Host, JobStatus, Phase, Transaction,
+    ClusterState, Eviction, Exceeded, Group, GroupKind, Host, JobStatus, Phase, Transaction,
     scheduler::{Agenda, SeededIds, ServiceScheduler},
     spec::Volume,
 };
@@ -15,6 +15,7 @@ struct Cell {
     state: ClusterState,
     agenda: Agenda,
     ids: SeededIds,
+    now_ms: u64,
 }
 
 impl Cell {
@@ -24,6 +25,7 @@ impl Cell {
             state: ClusterState::default(),
             agenda: Agenda::default(),
             ids: SeededIds::new(1),
+            now_ms: 60_000,
         };
         cell.join(host("a", 10));
         cell.put(group);
@@ -43,8 +45,12 @@ impl Cell {
 
     /// Host `a` reports on its only job.
     fn report(&mut self, status: JobStatus) {
-        let on_a = self.state.jobs().find(|job| job.host.as_str() == "a");
-        let job = Arc::clone(on_a.unwrap());
+        self.report_from("a", status);
+    }
+
+    fn report_from(&mut self, host: &str, status: JobStatus) {
+        let there = self.state.jobs().find(|job| job.host.as_str() == host);
+        let job = Arc::clone(there.unwrap());
         self.state = self
             .state
             .reported(&job.host, vec![(job.id.clone(), status)]);
@@ -54,9 +60,9 @@ impl Cell {
     fn settle(&mut self) {
         let mut scheduler = ServiceScheduler::new();
         for _ in 0..10 {
-            let proposed = self
-                .agenda
-                .round(&mut scheduler, &self.state, 60_000, &mut self.ids);
+            let proposed =
+                self.agenda
+                    .round(&mut scheduler, &self.state, self.now_ms, &mut self.ids);
             if proposed.is_empty() {
                 return;
             }
@@ -162,4 +168,70 @@ fn an_outdated_job_that_is_restarting_gives_its_room_to_a_successor_that_fits() 
     assert_eq!(cell.jobs(), [("a", true)]);
     cell.report(phase(Phase::Done));
     assert_eq!(cell.jobs(), [("a", false), ("a", true)]);
+}
+
+#[test]
+fn a_job_is_not_stopped_for_a_successor_that_ends_at_once() {
+    let mut cell = Cell::with(service(10));
+    cell.report(phase(Phase::Up));
+    cell.join(host("b", 10));
+    cell.join(draining("a"));
+    for step in [Phase::Up, Phase::Restarting, Phase::Up] {
+        cell.now_ms += 2000;
+        let status = JobStatus {
+            since_ms: cell.now_ms,
+            ..phase(step)
+        };
+        cell.report_from("b", status);
+        assert_eq!(cell.jobs(), [("a", false), ("b", false)]);
+    }
+    cell.now_ms += 3000;
+    cell.settle();
+    assert_eq!(cell.jobs(), [("a", true), ("b", false)]);
+}
+
+#[test]
+fn a_job_that_moves_for_balance_may_restart_until_its_successor_is_up() {
+    let mut cell = Cell::with(service(10));
+    cell.report(phase(Phase::Up));
+    cell.join(host("b", 10));
+    let job = cell.state.jobs().next().unwrap().id.clone();
+    let why = "host b is better".to_owned();
+    let moving = Transaction::on(&cell.state).evict(job, Eviction::Moving { why });
+    cell.state = cell.state.apply(&moving).unwrap().state;
+    cell.settle();
+    cell.report(phase(Phase::Restarting));
+    assert_eq!(cell.jobs(), [("a", false), ("b", false)]);
+    cell.report_from("b", up_since(cell.now_ms));
+    assert_eq!(cell.jobs(), [("a", false), ("b", false)]);
+    cell.now_ms += 3000;
+    cell.settle();
+    assert_eq!(cell.jobs(), [("a", true), ("b", false)]);
+}
+
+#[test]
+fn a_job_of_a_lineage_gives_way_as_soon_as_its_successor_is_up() {
+    let mut cell = Cell::with(Group {
+        lineage: Some("clock".to_owned()),
+        ..service(10)
+    });
+    cell.report(phase(Phase::Up));
+    cell.join(host("b", 10));
+    cell.join(draining("a"));
+    cell.report_from("b", up_since(cell.now_ms));
+    assert_eq!(cell.jobs(), [("a", true), ("b", false)]);
+}
+
+fn draining(id: &str) -> Host {
+    Host {
+        is_draining: true,
+        ..host(id, 10)
+    }
+}
+
+fn up_since(since_ms: u64) -> JobStatus {
+    JobStatus {
+        since_ms,
+        ..phase(Phase::Up)
+    }
 }

@@ -182,7 +182,7 @@ fn a_drained_hosts_jobs_start_elsewhere_before_they_stop() {
     })
     .unwrap();
     let mut scheduler = ServiceScheduler::new();
-    for _ in 0..100 {
+    for _ in 0..400 {
         cell.run(&mut [&mut scheduler], Duration::from_millis(10));
         assert!(up_count(&cell.state()) >= 3, "{}", cell.log());
     }
@@ -210,7 +210,7 @@ fn a_drained_hosts_jobs_stay_while_there_is_no_room_elsewhere() {
          it needs 10 MiB of memory, 0 B is free on a"
     );
     cell.join(host("c", 10)).unwrap();
-    run(&cell, SECOND);
+    run(&cell, SECOND + ServiceScheduler::STEADY);
     assert_eq!(up(&cell.state()), spread([("a", 1), ("c", 1)]));
     assert_eq!(blocked(&cell), None, "the note is cleared");
 }
@@ -409,7 +409,7 @@ fn jobs_of_an_earlier_description_are_replaced_one_for_one() {
         ..service("g", 2)
     });
     let mut scheduler = ServiceScheduler::new();
-    for _ in 0..100 {
+    for _ in 0..400 {
         cell.run(&mut [&mut scheduler], Duration::from_millis(10));
         assert!(up_count(&cell.state()) >= 2, "{}", cell.log());
     }

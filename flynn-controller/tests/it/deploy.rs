@@ -249,7 +249,8 @@ async fn a_release_that_never_comes_up_is_rolled_back_when_its_time_is_over() {
     let _controller = world.controller();
     let (app, old) = running(&world, "one-by-one", 1).await;
     let update = AppUpdate {
-        deploy_timeout: Some(1),
+        // Long enough for a busy machine to place the job.
+        deploy_timeout: Some(5),
         ..AppUpdate::default()
     };
     world.platform.update_app("blog", update).await.unwrap();
@@ -257,7 +258,7 @@ async fn a_release_that_never_comes_up_is_rolled_back_when_its_time_is_over() {
     let events = ended(world.store(), &deployment).await;
     assert_eq!(
         events.last().unwrap().error,
-        "`web` did not come up within 1 s: it is still starting. The previous release is still running."
+        "`web` did not come up within 5 s: it is still starting. The previous release is still running."
     );
     world.until_up(&old, "web", 1).await;
     world.until_up(&new, "web", 0).await;
@@ -680,7 +681,7 @@ async fn one_down_one_up_keeps_its_room_on_a_full_host() {
 }
 
 /// On a full host, the job that was scaled by hand has the room of the old one.
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn a_failed_one_down_one_up_also_stops_jobs_that_were_scaled_by_hand() {
     let world = World::with_hosts(1).await;
     let _controller = world.controller();

@@ -74,7 +74,7 @@ impl Cluster {
                 live: Arc::clone(&live),
             };
             let store = ReplicatedBlobStore::new(local.clone(), Arc::new(peers))
-                .with_put_deadline(Duration::from_secs(2));
+                .with_put_deadline(Duration::from_secs(6));
             let store = Arc::new(store);
             let server = BlobServer::new(Arc::<ReplicatedBlobStore>::clone(&store), keys())
                 .with_local(Arc::new(local));

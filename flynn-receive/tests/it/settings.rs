@@ -157,7 +157,9 @@ async fn whoever_may_only_push_raises_no_limit_that_protects_others() {
     for limit in ["memory = '2G'", "temp_disk = '1T'", "max_pids = 100000"] {
         let text = format!("[limit.web]\n{limit}\n");
         let said = tiny.push_with(&[("flynn.toml", &text)]).await;
-        said.refused().shows("`flynn limit set web`");
+        said.refused()
+            .shows("`flynn limit set web`")
+            .shows("`flynn deploy`");
     }
     tiny.push_with(&[("flynn.toml", "[limit.web]\nmemory = '1G'\n")])
         .await

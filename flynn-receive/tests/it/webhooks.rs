@@ -336,3 +336,34 @@ async fn a_forge_that_never_answers_gets_four_clones_and_does_not_hold_up_a_shut
     tiny.town.receiver.stop().await;
     assert!(forge.into_std().unwrap().accept().is_err(), "a fifth clone");
 }
+
+/// Somebody else may have written the `flynn.toml`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_admin_who_deploys_the_branch_lends_it_no_rights_in_the_cluster() {
+    let tiny = Tiny::new().await;
+    let settings = "[cron.often]\nschedule = '* * * * * *'\ncommand = 'true'\n";
+    tiny.commit(&[("flynn.toml", settings)]).await;
+    let (http, _, _forge) = connect(&tiny).await;
+    let deployed = http.post("/apps/tiny/webhook/deploy", &json!({})).await;
+    let () = deployed.unwrap();
+    let shown = async || http.get::<Value>("/apps/tiny/webhook").await.unwrap();
+    eventually("the build has ended", async || {
+        shown().await["is_building"] != true
+    })
+    .await;
+    let output = shown().await.to_string();
+    assert!(output.contains("more than once a minute"), "{output}");
+    assert!(tiny.release().await.is_some(), "{output}");
+    assert!(tiny.town.client.crons("tiny").await.unwrap().is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_output_of_a_purged_app_without_a_repository_is_removed() {
+    let mut town = Town::new().await;
+    town.receiver.stop().await;
+    let log = town.dir.path().join("receiver/repositories/purged.log");
+    std::fs::write(&log, "output").unwrap();
+    let again = town.receiver_again().await;
+    eventually("the output is removed", async || !log.exists()).await;
+    again.shut_down().await;
+}

@@ -123,6 +123,15 @@ impl Caller {
         }
     }
 
+    /// The same caller as at most a developer of `app`; `None` if the caller has no role for it.
+    pub(crate) fn only_for(mut self, app: &crate::model::App) -> Option<Self> {
+        // The role is within the present scope, so the new scope is never wider.
+        let role = self.rights.role_for(app)?.min(Role::Developer);
+        let place = Place::from(app);
+        Arc::make_mut(&mut self.rights).scope = Some(Grant { role, place });
+        Some(self)
+    }
+
     pub(crate) fn with_all_rights(&self) -> Self {
         Self::new(self.name(), Role::Admin, Place::CLUSTER, self.proof.clone())
     }

@@ -29,3 +29,6 @@ const PUSHER_HEADER: http::HeaderName = http::HeaderName::from_static("flynn-pus
 /// The header in which the receiver tells which webhook a build began with. It is apart from [`PUSHER_HEADER`], so that an older
 /// controller ignores it.
 const WEBHOOK_HEADER: http::HeaderName = http::HeaderName::from_static("flynn-webhook");
+
+/// The header in which a caller gives up all rights but those of a developer of the named app. An older controller ignores it.
+const ONLY_APP_HEADER: http::HeaderName = http::HeaderName::from_static("flynn-only-app");

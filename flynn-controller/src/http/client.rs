@@ -12,7 +12,8 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
 use super::{
-    ATTACH_PROTOCOL, EventQuery, LogQuery, PUSHER_HEADER, WEBHOOK_HEADER, query::with_query,
+    ATTACH_PROTOCOL, EventQuery, LogQuery, ONLY_APP_HEADER, PUSHER_HEADER, WEBHOOK_HEADER,
+    query::with_query,
 };
 use crate::model::{
     App, AuditQuery, AuditRecord, Deployment, Event, ExpandedFormation, Formation, Issued, Job,
@@ -64,6 +65,15 @@ impl Client {
         let Self { http } = self.for_pusher(&format!("webhook:{}", segment(&app.id)));
         Self {
             http: http.with_header(WEBHOOK_HEADER, header_value(&app.webhook_stamp())),
+        }
+    }
+
+    /// The same caller with no more rights than a developer of `app`.
+    #[must_use]
+    pub fn only_for(&self, app: &App) -> Self {
+        let id = header_value(&segment(&app.id));
+        Self {
+            http: self.http.clone().with_header(ONLY_APP_HEADER, id),
         }
     }
 

@@ -135,7 +135,7 @@ pub(super) async fn remove(
     changed.map(drop).map_err(refuse)
 }
 
-/// Deploys the branch now, with the rights of the caller. The answer comes at once; the build goes on.
+/// Deploys the branch now, with the rights of the caller, but at most as a developer of the app. The answer comes at once; the build goes on.
 pub(super) async fn deploy(
     State(api): State<Arc<Api>>,
     Extension(pusher): Extension<Pusher>,
@@ -155,8 +155,9 @@ pub(super) async fn deploy(
     let what = format!("deploy branch {}", webhook.branch);
     let noted = pusher.controller.note_push(&app.id, &Push { what }).await;
     noted.map_err(refuse)?;
-    // Somebody else may have chosen the repository, so its `flynn.toml` must not raise limits.
+    // Somebody else may have chosen the repository, so its `flynn.toml` must not raise limits or use rights in the cluster.
     let pusher = Pusher {
+        controller: pusher.controller.only_for(&app),
         may_set_limits: false,
         ..pusher
     };

@@ -24,7 +24,10 @@ use super::{For, Object, Server};
 use crate::{
     Result,
     auth::{Authenticator, Caller},
-    http::{DASHBOARD_HEADER, PUSHER_HEADER, Secret, WEBHOOK_HEADER, open_requests::too_many},
+    http::{
+        DASHBOARD_HEADER, ONLY_APP_HEADER, PUSHER_HEADER, Secret, WEBHOOK_HEADER,
+        open_requests::too_many,
+    },
     model::Login,
 };
 
@@ -192,14 +195,22 @@ async fn caller(
             server.platform.caller_with(key.expose()).await?
         }
     };
-    match (caller, headers.get(PUSHER_HEADER).map(|it| it.to_str())) {
-        (caller, None) => Ok(caller),
+    let caller = match (caller, headers.get(PUSHER_HEADER).map(|it| it.to_str())) {
+        (caller, None) => caller,
         (Some(caller), Some(Ok(pusher))) if caller.is_receiver() => {
             let stamp = headers.get(WEBHOOK_HEADER);
             let stamp = stamp.map(|it| it.to_str().unwrap_or_default());
-            server.platform.pusher(pusher, stamp).await
+            server.platform.pusher(pusher, stamp).await?
         }
-        _ => Ok(None),
+        _ => None,
+    };
+    match (caller, headers.get(ONLY_APP_HEADER)) {
+        (Some(caller), Some(app)) => {
+            let platform = server.platform.for_caller(caller.clone());
+            let app = platform.app(app.to_str().unwrap_or_default()).await?;
+            Ok(caller.only_for(&app))
+        }
+        (caller, _) => Ok(caller),
     }
 }
 

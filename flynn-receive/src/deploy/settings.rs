@@ -426,7 +426,7 @@ impl Limit {
             let most = most.into_iter().flatten().max().unwrap_or(USUAL_PROCESSES);
             if limit > most && !is_trusted {
                 return Err(refused(format!(
-                    "limit.{of} asks for {limit} where {most} is the most: somebody with a key of the cluster can raise that with `flynn limit set {of}`"
+                    "limit.{of} asks for {limit} where {most} is the most for a webhook or an SSH key without an account: as a developer of the app, deploy once with `git push` or `flynn deploy`, or use `flynn limit set {of}` if the app has {of} already"
                 )));
             }
             let slot = slot(resources).get_or_insert_default();

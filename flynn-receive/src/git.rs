@@ -9,7 +9,7 @@ mod update;
 mod user;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs, io,
     path::{Path, PathBuf},
     process::Stdio,
@@ -134,15 +134,20 @@ impl Repositories {
         Ok(repository)
     }
 
-    /// The ids of the apps that have a repository.
-    pub(crate) fn apps(&self) -> Vec<String> {
-        file_names(&self.git_dir.join(APPS)).collect()
+    /// The ids of the apps that have a repository, or the output of a webhook.
+    pub(crate) fn apps(&self) -> BTreeSet<String> {
+        let logs =
+            file_names(&self.dir).filter_map(|name| name.strip_suffix(LOG).map(str::to_owned));
+        file_names(&self.git_dir.join(APPS)).chain(logs).collect()
     }
 
     /// Removes the repository of an app, and the output of its webhook.
     pub(crate) async fn remove(&self, app_id: &str) -> io::Result<()> {
         let _ = tokio::fs::remove_file(self.log_of(app_id)).await;
-        tokio::fs::remove_dir_all(self.git_dir.join(APPS).join(app_id)).await
+        match tokio::fs::remove_dir_all(self.git_dir.join(APPS).join(app_id)).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
     }
 
     /// The repository that is or will be in `path`.
@@ -223,7 +228,7 @@ impl Repositories {
 
     /// The file with the output of the app's last build that a webhook began.
     pub(crate) fn log_of(&self, app_id: &str) -> PathBuf {
-        self.dir.join(format!("{app_id}.log"))
+        self.dir.join(format!("{app_id}{LOG}"))
     }
 
     /// The file that exists from the acceptance of a webhook's build until its end.
@@ -362,6 +367,8 @@ pub(crate) const NO_ROOM: &str =
 
 /// The suffix of the files that mark promised builds.
 const PROMISE: &str = ".promised";
+/// The suffix of the files with the output of webhooks' builds.
+const LOG: &str = ".log";
 
 /// Where the hook finds the receiver.
 pub(crate) const HOOK_DIR_VARIABLE: &str = "FLYNN_PUSH";

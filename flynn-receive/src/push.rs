@@ -105,7 +105,7 @@ impl Pushes {
         self.repository(&turn.app).await?.refs().await
     }
 
-    /// Removes the repositories of deleted apps, now and each hour.
+    /// Removes the repositories and build logs of deleted apps, now and each hour.
     pub(crate) async fn sweep(&self) {
         loop {
             for id in self.repositories.apps() {

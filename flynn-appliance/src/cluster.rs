@@ -52,6 +52,9 @@ pub struct Peer {
     /// Has its server stopped at a write that it cannot apply? It cannot lead then.
     #[serde(default)]
     pub is_stalled: bool,
+    /// Is it a copy whose server runs, but does not receive its upstream's writes as they come? It may lack many then.
+    #[serde(default)]
+    pub is_detached: bool,
     /// Is it a primary without a sync whose server has missed its last poll? The copies wait for it.
     #[serde(default)]
     pub is_silent: bool,

@@ -634,6 +634,9 @@ impl Worker {
             has_data: self.had_data || self.datastore.has_data(),
             is_full: self.datastore.is_full(),
             is_stalled: self.local.link == Some(Link::Stalled),
+            is_detached: self.is_online
+                && !self.is_primary()
+                && self.local.link != Some(Link::Follows { is_attached: true }),
             is_silent: self.is_silent,
             newer_version: self.datastore.newer_version(),
             created: 0,

@@ -83,6 +83,7 @@ fn peer(server: &Mariadb) -> Peer {
         has_data: true,
         is_full: false,
         is_stalled: false,
+        is_detached: false,
         is_silent: false,
         newer_version: None,
         created: 0,

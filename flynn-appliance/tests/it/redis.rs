@@ -80,6 +80,7 @@ fn peer(server: &Redis) -> Peer {
         has_data: true,
         is_full: false,
         is_stalled: false,
+        is_detached: false,
         is_silent: false,
         newer_version: None,
         created: 0,

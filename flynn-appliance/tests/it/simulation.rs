@@ -160,6 +160,7 @@ impl World {
             has_data: false,
             is_full: false,
             is_stalled: false,
+            is_detached: false,
             is_silent: false,
             newer_version: None,
             created,

@@ -24,6 +24,8 @@ use crate::{
 
 /// How long the jobs may take to change.
 const WAIT: Duration = Duration::from_secs(60);
+/// The same for a restart of one of the platform's apps: the servers of databases wait for each other.
+const WAIT_FOR_PLATFORM: Duration = Duration::from_secs(300);
 /// How often a job may be started again before nobody waits for it any more.
 const RESTARTS: u32 = 3;
 
@@ -182,9 +184,11 @@ pub(super) async fn scale(
             app.name
         )
     };
-    timeout(WAIT, waiting).await.with_context(|| {
+    let is_slow = app.is_system() && !request.restart.is_empty();
+    let wait = if is_slow { WAIT_FOR_PLATFORM } else { WAIT };
+    timeout(wait, waiting).await.with_context(|| {
         format!(
-            "the jobs did not all change within {WAIT:?}; `flynn -a {} ps` shows why",
+            "the jobs did not all change within {wait:?}, and the change goes on; `flynn -a {0} ps` or `flynn -a {0} log` shows why",
             app.name
         )
     })?

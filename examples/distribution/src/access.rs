@@ -155,10 +155,12 @@ fn role(name: &str) -> Role {
                 "cell/workers/",
                 "datastores/",
                 "identity/hosts/",
+                "locks/databases/",
                 "services/",
             ],
             writes: &[
                 "datastores/",
+                "locks/databases/",
                 "services/mariadb/",
                 "services/mongodb/",
                 "services/postgres/",

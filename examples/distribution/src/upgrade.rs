@@ -373,7 +373,9 @@ async fn restart(platform: &Platform, operator: &Operator, app: &App) -> Result<
     // The jobs of its release before are ending anyway.
     let has_outdated_jobs = |release: &Release| {
         let is_its = |job: &Job| job.spec.metadata.get(META_RELEASE) == Some(&release.id);
-        jobs_of(&state, app).any(|(job, is_outdated)| is_outdated && is_its(job))
+        // A restart that is under way is not begun anew: the servers of databases may be waiting for a long copy.
+        let stays = |job: &Job| state.group(&job.group).is_none_or(|it| it.spec == job.spec);
+        jobs_of(&state, app).any(|(job, is_outdated)| is_outdated && is_its(job) && stays(job))
     };
     if let Some(release) = release.filter(has_outdated_jobs) {
         let mut counts = platform.formation(&app.id, &release.id).await?.processes;
@@ -405,7 +407,7 @@ async fn until_replaced(operator: &Operator, app: &App) -> Result<()> {
         }
         ensure!(
             Instant::now() < deadline,
-            "new jobs of the app {0} are not up after {PATIENCE:?}, and the old ones go on: `flynn-host ps {0}` says why; then type this again",
+            "new jobs of the app {0} are not up after {PATIENCE:?}, and the old ones go on: `flynn-host ps {0}` or `flynn -a {0} log` says why; then type this again",
             app.name
         );
         sleep(PAUSE).await;

@@ -1,11 +1,12 @@
 //! The cell's own databases: the servers of one kind on this host, and the API by which controllers manage apps' databases.
 
 mod cluster;
+mod handover;
 mod redis;
 mod settings;
 mod shared;
 
-use std::{collections::BTreeMap, env, fmt, fs::File, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, env, fmt, path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result};
 use async_trait::async_trait;
@@ -25,11 +26,11 @@ use futures::future::BoxFuture;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use http::Method;
 use sha2::Sha256;
-use tokio::{sync::Mutex, time::sleep};
+use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::cluster::{Cluster, clusters_without_reserve, waiting_clusters};
-use self::settings::Settings;
+use self::{handover::Handover, settings::Settings};
 use crate::{
     blobs,
     components::job_env::{self, JobEnv},
@@ -55,23 +56,28 @@ pub async fn main() -> Result<()> {
         let server = shared::mongod(&job, &data_dir, &secret)?;
         server.check_program().await?;
     }
-    let listener = job.listen("PORT", "provider of databases").await?;
     let _following = job.follow_admissions();
-
-    // The job that this one replaces uses the data until it ends. It is stopped as soon as this one listens.
     let stopping = CancellationToken::new();
     let told = stopping.clone();
     tokio::spawn(async move {
         stop.await;
         told.cancel();
     });
-    let lock = File::create(data_dir.join("lock"))?;
-    while lock.try_lock().is_err() {
-        tokio::select! {
-            () = sleep(Duration::from_millis(50)) => {}
-            () = stopping.cancelled() => return Ok(()),
-        }
-    }
+
+    let mut handover = Handover::new(&data_dir, job_env::variable("FLYNN_RELEASE_ID")?)?;
+    let taking_over = async {
+        handover.begin(&job.backend, kind, job.addr).await;
+        let listener = job.listen("PORT", "provider of databases").await?;
+        handover.finish().await;
+        anyhow::Ok(listener)
+    };
+    let Some(listener) = stopping
+        .run_until_cancelled(taking_over)
+        .await
+        .transpose()?
+    else {
+        return Ok(());
+    };
     let blobs: Arc<dyn BlobStore> = Arc::new(blobs::of_part(&job)?);
     let place = Place {
         blobs: Arc::clone(&blobs),

@@ -1,12 +1,12 @@
 //! Databases of apps.
 
-use std::{fs, process::Command};
+use std::{fs, process::Command, thread};
 
 use anyhow::{Context as _, Result, ensure};
-use flynn_appliance::cluster::State;
+use flynn_appliance::{Status, cluster::State};
 use flynn_controller::model::Time;
 use flynn_discovery::{
-    Backend as _,
+    Backend as _, ServiceName,
     backend::{Key, Op, Prefix, list_all},
 };
 use serde_json::{Value, json};
@@ -178,7 +178,36 @@ fn an_app_gets_a_mariadb_and_a_redis_beside_it(cluster: &Cluster) -> Result<()> 
     }
     let left = ask("show tables")? + &redis(&["keys", "*"])?;
     ensure!(!left.contains("later"), "{left}");
-    Ok(())
+
+    restart_one_by_one(cluster, "mariadb")?;
+    says(
+        &eventually("MariaDB", || ask("select what from todo"))?,
+        &["buy milk"],
+    )
+}
+
+/// Restarts the servers of a kind, and fails if fewer than two run at any time.
+fn restart_one_by_one(cluster: &Cluster, kind: &str) -> Result<()> {
+    let (store, service) = (cluster.store()?, ServiceName::parse(kind)?);
+    let status = || cluster.runtime.block_on(Status::read(&store, &service));
+    let has_three = || {
+        ensure!(status()?.copies() == 2, "{:?}", status());
+        Ok(())
+    };
+    eventually("three members", has_three)?;
+    thread::scope(|scope| {
+        let restart = scope.spawn(|| cluster.flynn(&["-a", kind, "restart"]));
+        let mut fewest = usize::MAX;
+        after_a_pause("the restart", || {
+            let peers = status()?.peers;
+            fewest = fewest.min(peers.iter().filter(|it| it.is_online).count());
+            ensure!(restart.is_finished(), "{peers:?}");
+            Ok(())
+        })?;
+        restart.join().expect("it does not panic")?;
+        ensure!(fewest == 2, "at one time, {fewest} members ran");
+        Ok(())
+    })
 }
 
 fn an_app_gets_a_mongodb_where_the_operator_has_named_one(cluster: &Cluster) -> Result<()> {

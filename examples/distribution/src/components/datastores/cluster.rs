@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    net::{Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     path::Path,
     sync::Arc,
     time::Duration,
@@ -206,10 +206,8 @@ pub(crate) async fn clusters_without_reserve(
     store: &Arc<dyn Backend>,
     gone: &[&str],
 ) -> anyhow::Result<Vec<String>> {
-    let is_short =
-        |now: &Status, after: &Status| after.peers.len() < now.peers.len() && lacks_pair(after);
     let mut short = Vec::new();
-    for service in affected_clusters(store, gone, is_short).await? {
+    for service in affected_clusters(store, gone, lacks_reserve).await? {
         let name = ServiceName::parse(service.as_str())?;
         if has_database(store, &name, |it| it.removed_at.is_none()).await? {
             short.push(service);
@@ -218,14 +216,50 @@ pub(crate) async fn clusters_without_reserve(
     Ok(short)
 }
 
-/// Do writes need two members, while fewer are up and in the chain? One that still copies the data is not in the chain.
-fn lacks_pair(status: &Status) -> bool {
-    let is_fit = |id: &&InstanceId| {
-        let mut peers = status.peers.iter();
-        peers.any(|it| it.id == **id && it.is_online && !it.is_stalled)
+/// The clusters of a kind that would lack the two members that writes need without the member at `addr`, in use or not.
+pub(super) async fn clusters_that_need(
+    store: &dyn Backend,
+    kind: Kind,
+    addr: IpAddr,
+) -> anyhow::Result<Vec<String>> {
+    let mut needy = Vec::new();
+    for service in services(store).await? {
+        if service.as_str().starts_with(kind.name()) {
+            let status = Status::read(store, &service).await?;
+            let mut after = status.clone();
+            let is_here = |peer: &str| peer.parse().is_ok_and(|it: SocketAddr| it.ip() == addr);
+            after.peers.retain(|peer| !is_here(&peer.addr));
+            needy.extend(lacks_reserve(&status, &after).then(|| service.to_string()));
+        }
+    }
+    Ok(needy)
+}
+
+/// Does a member leave between `now` and `after` that writes need? They need two others that are in the chain and up to date.
+/// A primary or sync that stays must be one of them, or a fail-over is still under way.
+fn lacks_reserve(now: &Status, after: &Status) -> bool {
+    let Some(state) = now.state.as_ref().filter(|it| !it.is_singleton) else {
+        return false;
     };
-    let state = status.state.as_ref();
-    state.is_some_and(|it| !it.is_singleton && it.chain().filter(is_fit).count() < 2)
+    let has = |status: &Status, id: &InstanceId| status.peers.iter().any(|it| it.id == *id);
+    let leaves = |id: &InstanceId| has(now, id) && !has(after, id);
+    let is_fit = |id: &InstanceId| {
+        let mut peers = after.peers.iter();
+        peers.any(|it| it.id == *id && it.is_online && !it.is_stalled && !it.is_detached)
+    };
+    let has_reserve = state.sync.is_some()
+        && state.chain().take(2).all(|id| leaves(id) || is_fit(id))
+        && state.chain().filter(|id| is_fit(id)).count() >= 2;
+    after.peers.len() < now.peers.len() && !has_reserve
+}
+
+/// The services of all clusters that were founded.
+async fn services(store: &dyn Backend) -> anyhow::Result<Vec<ServiceName>> {
+    let prefix = Prefix::parse("datastores/")?;
+    let entries = list_all(store, &prefix).await?;
+    let names = entries.iter();
+    let names = names.filter_map(|it| prefix.strip(&it.key)?.strip_suffix("/state"));
+    Ok(names.filter_map(|it| ServiceName::parse(it).ok()).collect())
 }
 
 /// The clusters for which `is_affected` holds, given their status now and without the servers in `gone`.
@@ -244,17 +278,13 @@ async fn affected_clusters(
                 || matches!(it, SocketAddr::V4(it) if gateways.contains(it.ip()))
         })
     };
-    let (prefix, mut affected) = (Prefix::parse("datastores/")?, Vec::new());
-    for entry in list_all(&**store, &prefix).await? {
-        let service = prefix
-            .strip(&entry.key)
-            .and_then(|key| key.strip_suffix("/state"));
-        if let Some(service) = service.and_then(|it| ServiceName::parse(it).ok())
-            && let status = Status::read(&**store, &service).await?
-            // A stopped cluster needs the same members when it starts again. Only a deleted Redis never starts again.
-            && (!status.peers.is_empty()
-                || Kind::named(service.as_str()).is_some()
-                || has_database(store, &service, |_| true).await?)
+    let mut affected = Vec::new();
+    for service in services(&**store).await? {
+        let status = Status::read(&**store, &service).await?;
+        // A stopped cluster needs the same members when it starts again. Only a deleted Redis never starts again.
+        if !status.peers.is_empty()
+            || Kind::named(service.as_str()).is_some()
+            || has_database(store, &service, |_| true).await?
         {
             let mut after = status.clone();
             // Their leases may not have ended yet.
@@ -483,6 +513,11 @@ mod tests {
         let three = json!({ "generation": 2, "primary": "1", "sync": "2", "asyncs": ["3"] });
         put(key, three).await;
         assert!(!is_short("10.0.0.1").await);
+
+        let copying =
+            json!({ "id": "2", "addr": "10.0.0.2:5432", "is_online": true, "is_detached": true });
+        put("datastores/postgres/peers/2", copying).await;
+        assert!(is_short("10.0.0.1").await, "its sync gets all data anew");
     }
 
     #[tokio::test]

@@ -56,12 +56,12 @@ impl Status {
         })
     }
 
-    /// How many copies have joined and are up; none without a sync. A copy that was away may still lag.
+    /// How many copies have joined and are attached; none without a sync. A copy that was away may still lag.
     #[must_use]
     pub fn copies(&self) -> usize {
         let is_fit = |id: &&InstanceId| {
             self.peer(id)
-                .is_some_and(|it| it.is_online && !it.is_stalled)
+                .is_some_and(|it| it.is_online && !it.is_stalled && !it.is_detached)
         };
         let state = self
             .state

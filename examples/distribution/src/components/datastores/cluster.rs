@@ -229,13 +229,15 @@ pub(super) async fn clusters_that_need(
             let mut after = status.clone();
             let is_here = |peer: &str| peer.parse().is_ok_and(|it: SocketAddr| it.ip() == addr);
             after.peers.retain(|peer| !is_here(&peer.addr));
-            needy.extend(lacks_reserve(&status, &after).then(|| service.to_string()));
+            // One that is down for good must not hold up the others.
+            let is_needy = lacks_reserve(&status, &after) && !status.lacks_latest_data();
+            needy.extend(is_needy.then(|| service.to_string()));
         }
     }
     Ok(needy)
 }
 
-/// Does a member leave between `now` and `after` that writes need? They need two others that are in the chain and up to date.
+/// Does a member leave between `now` and `after` that writes need? They need two others that are in the chain and attached.
 /// A primary or sync that stays must be one of them, or a fail-over is still under way.
 fn lacks_reserve(now: &Status, after: &Status) -> bool {
     let Some(state) = now.state.as_ref().filter(|it| !it.is_singleton) else {

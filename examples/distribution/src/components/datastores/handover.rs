@@ -21,6 +21,7 @@ use flynn_sched::Host;
 use tokio::time::sleep;
 
 use super::{Kind, cluster::clusters_that_need};
+use crate::identity;
 
 /// A job's way to the data on its server. The job has them from [`finish`](Self::finish) until this is dropped.
 pub(super) struct Handover {
@@ -88,14 +89,14 @@ async fn take_turn(store: &Arc<dyn Backend>, kind: Kind, addr: IpAddr) -> Lock {
         let why = match try_turn(store, kind, addr).await {
             Ok((turn, needy)) if needy.is_empty() => return turn,
             Ok((_, needy)) => format!(
-                "{} would take no writes without this server, until the members on the others have caught up",
+                "{} would take no writes without this server, until two other members are ready",
                 needy.join(", ")
             ),
             Err(error) => format!("{error:#}"),
         };
         if why != logged {
             tracing::info!(
-                "the restart waits: {why}. If another server's member stays broken, `flynn -a {app} kill JOB` replaces its job at once"
+                "the restart waits: {why}. To go on all the same, end this server's old job with `flynn -a {app} kill JOB`"
             );
             logged = why;
         }
@@ -111,15 +112,25 @@ async fn try_turn(
 ) -> Result<(Lock, Vec<String>)> {
     let name = format!("databases/{}", kind.name());
     let turn = Lock::acquire(Arc::clone(store), &name, TURN_LEASE).await?;
-    let hosts = list_all(&**store, &Prefix::parse("cell/hosts/")?).await?;
-    let hosts = hosts.iter();
-    let hosts = hosts.filter_map(|it| serde_json::from_slice::<Host>(&it.value).ok());
     // Without a third server, waiting would bring no further copy.
-    let needy = match hosts.filter(|it| !it.is_worker && !it.is_draining).count() {
+    let needy = match working_servers(&**store).await? {
         0..=2 => Vec::new(),
         _ => clusters_that_need(&**store, kind, addr).await?,
     };
     Ok((turn, needy))
+}
+
+/// How many servers are up and take new jobs.
+async fn working_servers(store: &dyn Backend) -> Result<usize> {
+    let servers = identity::servers(store).await?;
+    let works = |host: &Host| {
+        servers.iter().any(|id| id == host.id.as_str())
+            && !host.is_draining
+            && host.unhealthy.is_none()
+    };
+    let hosts = list_all(store, &Prefix::parse("cell/hosts/")?).await?;
+    let hosts = hosts.iter().map(|it| serde_json::from_slice(&it.value));
+    Ok(hosts.flatten().filter(works).count())
 }
 
 /// How long the other servers wait for a job that was killed in its turn.
@@ -172,6 +183,7 @@ mod tests {
             let mut host = Host::new(id.parse().unwrap(), flynn_sched::Resources::default());
             host.is_draining = is_draining;
             self.put(&format!("cell/hosts/{id}"), json!(host)).await;
+            self.put(&format!("identity/hosts/{id}"), json!({})).await;
         }
 
         async fn member(&self, server: usize, is_detached: bool) {
@@ -218,7 +230,17 @@ mod tests {
         cell.old[1] = None;
         assert!(cell.begun(1, "v1").await.is_some(), "after a kill");
         cell.host(2, true).await;
+        cell.host(3, false).await;
+        cell.put("cell/workers/s3", json!({})).await;
         assert!(cell.begun(0, "v1").await.is_some(), "with two servers");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_database_that_has_lost_its_primary_and_its_sync_holds_up_no_restart() {
+        let cell = Cell::new().await;
+        let lost = json!({ "generation": 2, "primary": "8", "sync": "9", "asyncs": ["2"] });
+        cell.put("datastores/redis-dbshop/state", lost).await;
+        assert!(cell.begun(0, "v1").await.is_some());
     }
 
     #[tokio::test(start_paused = true)]

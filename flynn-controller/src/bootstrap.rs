@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use flynn_discovery::Backend;
 use flynn_router::Route;
 use flynn_sched::{
-    Cluster, ClusterState, Group, GroupKind, Phase,
+    ClusterState, Group, GroupKind, Phase,
     placement::{HostState, Need, Obstacle, obstacle},
 };
 use futures::StreamExt as _;
@@ -49,18 +49,18 @@ pub struct Bootstrap {
 impl Bootstrap {
     /// Starts a controller. The operator's `options` and the `secrets`, which are made anew each time, stand in the manifest
     /// as `${name}`; a step may take as long as `limit`.
+    ///
+    /// That controller may take the lead over all apps, so give `platform` the routers that judge canaries.
     #[must_use]
     pub fn start(
-        backend: Arc<dyn Backend>,
-        cluster: Arc<dyn Cluster>,
+        platform: Platform,
         options: BTreeMap<String, String>,
         secrets: BTreeMap<String, String>,
         min_hosts: usize,
         limit: Duration,
     ) -> Self {
-        let platform = Platform::new(Arc::clone(&backend), cluster);
         Self {
-            backend,
+            backend: Arc::clone(&platform.store().backend),
             controller: Controller::new(platform.clone()).start(),
             platform,
             values: options.clone().into_iter().chain(secrets).collect(),

@@ -114,7 +114,7 @@ use crate::{
 /// [`Error::NotFound`] when its object does not exist, and with [`Error::Contended`] when others change it all the time.
 #[derive(Debug, Clone)]
 pub struct Store {
-    backend: Arc<dyn Backend>,
+    pub(crate) backend: Arc<dyn Backend>,
     /// The number of the last event, as far as this process knows. Held while a change is committed, so that one
     /// process does not contend with itself.
     sequence: Arc<tokio::sync::Mutex<Sequence>>,

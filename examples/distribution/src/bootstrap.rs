@@ -18,9 +18,11 @@ use flynn_controller::{
         client,
         config::{Cluster, Config},
     },
+    http::Routers,
     model::{Grant, NewAccount, Place, Role},
 };
 use flynn_discovery::{
+    Registry,
     backend::Key,
     cli::output::{line, note},
 };
@@ -132,8 +134,7 @@ pub async fn run(operator: Operator, settings: &Settings, options: Options) -> R
         Config::path()?;
     }
     let mut bootstrap = Bootstrap::start(
-        Arc::clone(operator.backend()),
-        Arc::clone(operator.cluster()) as _,
+        platform(&operator),
         choices(&options),
         secrets(&options.domain)?,
         options.min_hosts,
@@ -283,7 +284,9 @@ pub(crate) async fn invite_admin(operator: &Operator, name: String) -> Result<()
 /// The controller's operations, run in this process with the operator's access to the store.
 pub(crate) fn platform(operator: &Operator) -> Platform {
     let cluster = Arc::clone(operator.cluster());
-    Platform::new(Arc::clone(operator.backend()), cluster)
+    let registry = Registry::new(Arc::clone(operator.backend()));
+    let routers = Routers::new(registry, operator.credentials().clone());
+    Platform::new(Arc::clone(operator.backend()), cluster).with_routers(routers)
 }
 
 /// Says why jobs are not up as soon as their hosts know, such as that a port is taken: the operator may mend it meanwhile.

@@ -291,8 +291,7 @@ async fn renew_platform(operator: &Operator) -> Result<()> {
     );
     made.extend(present);
     let mut renewing = Bootstrap::start(
-        Arc::clone(operator.backend()),
-        Arc::clone(operator.cluster()) as _,
+        platform.clone(),
         // No options: the operator may have changed them since the bootstrap.
         BTreeMap::new(),
         made,

@@ -20,8 +20,10 @@ const MANIFEST: &str = r#"[
 
 fn start(world: &World, port: &str) -> Bootstrap {
     Bootstrap::start(
-        Arc::clone(&world.backend),
-        Arc::clone(&world.cluster) as _,
+        flynn_controller::Platform::new(
+            Arc::clone(&world.backend),
+            Arc::clone(&world.cluster) as _,
+        ),
         [("port".to_owned(), port.to_owned())].into(),
         BTreeMap::new(),
         1,

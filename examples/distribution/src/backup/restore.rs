@@ -98,8 +98,7 @@ pub async fn restore(
     let passphrase = passphrase(options.passphrase_file.as_deref(), false)?;
     let (file, head) = Reader::open(file, passphrase).await?;
     let mut platform = Bootstrap::start(
-        Arc::clone(operator.backend()),
-        Arc::clone(operator.cluster()) as _,
+        crate::bootstrap::platform(operator),
         BTreeMap::new(),
         BTreeMap::new(),
         options.min_hosts,

@@ -95,7 +95,9 @@ pub async fn run(data_dir: PathBuf) -> Result<()> {
         )
         .await;
     store.close().await;
-    while servers.join_next().await.is_some() {}
+    // Nobody renews the host's lease now, so a long transfer must not hold up the next daemon.
+    let answered = async { while servers.join_next().await.is_some() {} };
+    let _ = timeout(LAST_ANSWERS, answered).await;
     outcome
 }
 
@@ -341,6 +343,9 @@ impl Home {
 
 /// How often a host with an external store asks whether it was removed.
 pub(crate) const ADMISSION_CHECK: Duration = Duration::from_secs(2);
+
+/// How long a daemon that stops goes on answering the requests that it has.
+const LAST_ANSWERS: Duration = Duration::from_millis(500);
 
 /// How long a caller waits for a store without a leader.
 const PATIENCE: Duration = Duration::from_secs(10);

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    env::{consts::ARCH, current_exe},
+    env::consts::ARCH,
     ffi::OsStr,
     fs::{self, File},
     io::{self, BufRead as _, BufReader, Read as _},
@@ -50,7 +50,8 @@ pub(super) fn copy_for(own: &Path, below: &Path) -> io::Result<()> {
     if own.join("app/.flynn/static-server").exists() {
         // It is looked for by this name.
         let server = below.join("usr/bin/flynn-receive");
-        fs::copy(current_exe()?, &server)?;
+        // Not by its path, where a new package may have replaced it.
+        fs::copy("/proc/self/exe", &server)?;
         copy_libraries(&server, &[below])?;
     }
     let mut libraries = BTreeSet::new();

@@ -597,7 +597,10 @@ async fn a_primary_is_stopped_if_it_loses_its_lease_while_it_names_a_sync() {
     let first = start(&store, settings().singleton(), &primary);
     reaches(&first, "its role", leads_alone).await;
     let server = Server::new(2, Some(Arc::clone(&primary)));
-    let _second = start(&store, settings(), &server);
+    // A further write of the copy in the same moment would let the primary name it before the store stalls.
+    let slower = store.connection();
+    slower.delay_ms.store(10, SeqCst);
+    let _second = start(&slower, settings(), &server);
     let refuses = |it: &Status| it.role == Some(Role::Lead(Writes::Refused));
     reaches(&first, "a successor", refuses).await;
     store.stall().await;

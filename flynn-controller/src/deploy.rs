@@ -221,6 +221,15 @@ impl Rollout {
                 self.since_ms = Some(now_ms);
                 Action::Scale
             }
+            // New jobs that were scaled by hand have had no step that waited for them.
+            None if matches!(plan.strategy, DeployStrategy::OneDownOneUp)
+                && self.wait == Wait::Down
+                && self.missing(plan, observed).next().is_some() =>
+            {
+                self.wait = Wait::Up;
+                self.since_ms = Some(now_ms);
+                Action::Scale
+            }
             None => Action::Complete,
         }
     }

@@ -694,7 +694,7 @@ async fn a_failed_one_down_one_up_also_stops_jobs_that_were_scaled_by_hand() {
     world.until("the old job has stopped", is_down).await;
     let store = world.store();
     let failed = store.fail_deployment(None, &deployment.id, "no", &[]);
-    failed.await.unwrap();
+    assert_eq!(failed.await.unwrap().status, DeploymentStatus::Failed);
     let formation = store.formation(&app.id, &hanging.id).await;
     assert_eq!(formation.unwrap(), None);
     world.until_up(&first, "web", 1).await;

@@ -67,7 +67,7 @@ pub(super) async fn drain(
             };
             if !last.is_empty() && last.iter().all(stays) {
                 bail!(
-                    "host {host} drains, but no other host can take over {}: stop them, or make room elsewhere",
+                    "host {host} drains, but no other host can take over {}: stop them, make room elsewhere, or keep the host with `flynn-host undrain {host}`",
                     sentence(&last)
                 );
             }

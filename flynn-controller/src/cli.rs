@@ -265,7 +265,8 @@ const ALIASES: [(&str, &str); 28] = [
 ];
 
 /// Commands of other platforms, and ours for the same purpose, which want other arguments.
-const SIMILAR: [(&str, &str); 17] = [
+const SIMILAR: [(&str, &str); 19] = [
+    ("access:add", "user invite"),
     ("addons:create", "resource add postgres"),
     ("certs", "route update DOMAIN --auto-tls"),
     ("enter", "exec web.1"),
@@ -276,6 +277,7 @@ const SIMILAR: [(&str, &str); 17] = [
     ("maintenance", "route update DOMAIN --maintenance"),
     ("maintenance:off", "route update DOMAIN --no-maintenance"),
     ("maintenance:on", "route update DOMAIN --maintenance"),
+    ("pg:restart", "-a postgres restart"),
     ("postgres", "resource add postgres"),
     ("secrets", "env"),
     ("ssh", "exec web.1"),

@@ -10,7 +10,7 @@ use super::{
     context::{Context, about, read_password},
     job::span_of,
     output::{ago, day, note, red, table},
-    people::{USERS, add_command, named_place, roles},
+    people::{add_command, named_place, roles},
 };
 use crate::model::{Grant, Login, Place, Role, Time, Token};
 
@@ -113,7 +113,7 @@ pub(super) async fn token(
 ) -> Result<()> {
     let client = context.client()?;
     let hint = match account {
-        Some(_) => USERS,
+        Some(_) => "`flynn user` lists the accounts, and `flynn user add-service` makes one for CI",
         None => "log in with `flynn login`, or name a service account with --for",
     };
     let account = match account {

@@ -162,7 +162,7 @@ async fn user(context: &Context, command: Option<UserCommand>) -> Result<()> {
     Ok(())
 }
 
-pub(super) const USERS: &str = "`flynn user` lists the accounts and their roles";
+const USERS: &str = "`flynn user` lists the accounts and their roles";
 
 fn list(accounts: &[Account]) -> String {
     let rows = accounts.iter().map(|account| {

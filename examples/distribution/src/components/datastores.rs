@@ -64,7 +64,8 @@ pub async fn main() -> Result<()> {
         told.cancel();
     });
 
-    let mut handover = Handover::new(&data_dir, job_env::variable("FLYNN_RELEASE_ID")?)?;
+    let release = job_env::variable("FLYNN_RELEASE_ID")?;
+    let mut handover = Handover::new(&data_dir, release, job_env::variable("FLYNN_JOB_ID")?)?;
     let taking_over = async {
         handover.begin(&job.backend, kind, job.addr).await;
         let listener = job.listen("PORT", "provider of databases").await?;

@@ -26,34 +26,39 @@ use crate::identity;
 /// A job's way to the data on its server. The job has them from [`finish`](Self::finish) until this is dropped.
 pub(super) struct Handover {
     path: PathBuf,
-    /// Locked by the job that uses the data. It has the id of that job's release.
+    /// Locked by the job that uses the data. It has the ids of that job's release and of the job.
     file: File,
     is_locked: bool,
     release: String,
+    job: String,
     /// Keeps the other servers waiting. This server's members look healthy until the old job has ended.
     turn: Option<Lock>,
 }
 
 impl Handover {
-    pub(super) fn new(data_dir: &Path, release: String) -> io::Result<Self> {
+    pub(super) fn new(data_dir: &Path, release: String, job: String) -> io::Result<Self> {
         let path = data_dir.join("lock");
         Ok(Self {
             file: File::options().append(true).create(true).open(&path)?,
             path,
             is_locked: false,
             release,
+            job,
             turn: None,
         })
     }
 
     /// Waits until the old job may stop, or has ended. The members on this server listen at `addr`.
     pub(super) async fn begin(&mut self, store: &Arc<dyn Backend>, kind: Kind, addr: IpAddr) {
+        let holder = fs::read_to_string(&self.path).unwrap_or_default();
         // A deployment stops no old job before all new ones listen, so its jobs cannot take turns.
-        if fs::read_to_string(&self.path).is_ok_and(|theirs| theirs == self.release) {
+        if let Some((release, old)) = holder.split_once(' ')
+            && release == self.release
+        {
             self.turn = tokio::select! {
                 biased;
                 () = self.lock() => None,
-                turn = take_turn(store, kind, addr) => Some(turn),
+                turn = take_turn(store, kind, addr, old) => Some(turn),
             };
         }
     }
@@ -69,7 +74,7 @@ impl Handover {
         drop(turn);
         self.lock().await;
         // On a full disk the databases must still start.
-        if let Err(error) = fs::write(&self.path, &self.release) {
+        if let Err(error) = fs::write(&self.path, format!("{} {}", self.release, self.job)) {
             tracing::warn!(%error, "the next restart of this job will not wait for the other servers");
         }
     }
@@ -82,8 +87,8 @@ impl Handover {
     }
 }
 
-/// Waits until no other server is in its turn, and no database needs this one. Meanwhile the old job goes on.
-async fn take_turn(store: &Arc<dyn Backend>, kind: Kind, addr: IpAddr) -> Lock {
+/// Waits until no other server is in its turn, and no database needs this one. Meanwhile the job `old` goes on.
+async fn take_turn(store: &Arc<dyn Backend>, kind: Kind, addr: IpAddr, old: &str) -> Lock {
     let (app, mut logged) = (kind.name(), String::new());
     loop {
         let why = match try_turn(store, kind, addr).await {
@@ -96,7 +101,7 @@ async fn take_turn(store: &Arc<dyn Backend>, kind: Kind, addr: IpAddr) -> Lock {
         };
         if why != logged {
             tracing::info!(
-                "the restart waits: {why}. To go on all the same, end this server's old job with `flynn -a {app} kill JOB`"
+                "the restart waits: {why}. To go on all the same, end this server's old job with `flynn -a {app} kill {old}`"
             );
             logged = why;
         }
@@ -196,7 +201,8 @@ mod tests {
 
         /// A new job, if it may listen within ten seconds.
         async fn begun(&self, server: usize, release: &str) -> Option<Handover> {
-            let mut job = Handover::new(self.dirs[server].path(), release.to_owned()).unwrap();
+            let dir = self.dirs[server].path();
+            let mut job = Handover::new(dir, release.to_owned(), "job".to_owned()).unwrap();
             let begun = job.begin(&self.store, Kind::Redis, addr(server));
             timeout(Duration::from_secs(10), begun).await.ok()?;
             Some(job)

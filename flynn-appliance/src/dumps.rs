@@ -162,6 +162,14 @@ pub(crate) async fn begin_from_backup(server: &impl Dump) -> Result<()> {
     {
         tracing::info!("the cluster begins with its newest backup");
         let spare = Spare::load(server, archive, &good.base).await?;
+        // MariaDB's load leaves out a database that fails, as on a full disk.
+        let loaded = server.databases(&spare.server.addr().to_string()).await?;
+        for database in &archive.trial_of(&good).await?.databases - &loaded {
+            if !restores::is_recorded(archive, &database).await? {
+                tracing::error!(database, "{FILLED_LATER}");
+                restores::request(archive, &database, &good).await?;
+            }
+        }
         // Before apps get in: a later restore would discard their first writes.
         let mut lacking = archive.substitutes(&good).await?;
         lacking.sort_by_key(|(_, earlier)| earlier.at_ms);
@@ -174,7 +182,7 @@ pub(crate) async fn begin_from_backup(server: &impl Dump) -> Result<()> {
             }
             if let Err(error) = Box::pin(spare.add(archive, &earlier.base, &mut databases)).await {
                 for database in databases {
-                    tracing::error!(database, error = %one_line(&error), "a database is filled later: stop its app until its restore is finished");
+                    tracing::error!(database, error = %one_line(&error), "{FILLED_LATER}");
                     restores::request(archive, database, earlier).await?;
                 }
             }
@@ -467,6 +475,7 @@ fn parse(time: &str) -> Result<u64> {
     Ok(parsed.as_millisecond().try_into().unwrap_or(0))
 }
 
+const FILLED_LATER: &str = "a database is filled later: stop its app until its restore is finished";
 /// The directory of a spare server, within that of ours.
 const SPARE: &str = "spare";
 const HOUR_MS: u64 = 3600 * 1000;

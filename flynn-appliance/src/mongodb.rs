@@ -424,7 +424,7 @@ const INSTALL: &str =
 
 /// Defaults that `with_setting` can override. Apps share a server, so their scripts must not run in it.
 const DEFAULTS: [(&str, &str); 5] = [
-    // Each one is a thread, and jobs may have 1024.
+    // Each one is a thread with memory of its own.
     ("net.maxIncomingConnections", "900"),
     ("replication.oplogSizeMB", "1024"),
     ("security.javascriptEnabled", "false"),

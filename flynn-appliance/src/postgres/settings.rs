@@ -7,7 +7,7 @@ use flynn_discovery::{InstanceId, http::Secret};
 use crate::{
     Result,
     cluster::{Peer, Writes},
-    server::{Runner, parts},
+    server::{Runner, free_bytes, parts},
 };
 
 pub(super) const CONFIG: &str = "postgresql.conf";
@@ -141,6 +141,10 @@ impl Settings {
             }
             set("ssl", "on".to_owned());
         }
+        // A copy that stays behind must not fill the disk.
+        let most = format!("{}MB", (free_bytes(&self.dir)? / 4) >> 20);
+        let name = "max_slot_wal_keep_size".to_owned();
+        settings.entry(name).or_insert(most);
         for (name, value) in DEFAULTS {
             let default = || (*value).to_owned();
             settings.entry((*name).to_owned()).or_insert_with(default);
@@ -183,7 +187,9 @@ const ARCHIVE: &[(&str, &str)] = &[
 const DEFAULTS: &[(&str, &str)] = &[
     // After a crash, all files are synced at once instead of one by one.
     ("recovery_init_sync_method", "syncfs"),
-    // A member that misses more log than this needs a new copy.
+    // The upstream keeps the log that a connected copy still needs. Only commits wait for a copy, so a large import outruns it.
+    ("wal_receiver_create_temp_slot", "on"),
+    // A member that misses more log than this while it is away needs a new copy.
     ("wal_keep_size", "1GB"),
     // An update of the package replaces the library, and the new one may not fit the running server.
     ("shared_preload_libraries", "plpgsql"),

@@ -231,6 +231,51 @@ async fn a_copy_whose_upstream_lacks_the_log_that_it_needs_is_copied_anew() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_large_import_does_not_outrun_a_slow_copy() {
+    let dir = directory();
+    let primary = alone(dir.path(), 199).await;
+    let copy = Postgres::new(dir.path().join("2"), address(199, 2), Secret::new(SECRET)).unwrap();
+    copy.copy(&peer(&primary), true).await.unwrap();
+    copy.follow(&peer(&primary), false).await.unwrap();
+    let (all, behind) = (connect(&primary).await, connect(&copy).await);
+    for setting in ["wal_keep_size = 0", "wal_sender_timeout = 0"] {
+        let alter = format!("ALTER SYSTEM SET {setting}");
+        all.batch_execute(&alter).await.unwrap();
+    }
+    all.batch_execute("SELECT pg_reload_conf()").await.unwrap();
+    let row = async |of: &Client, query: &str| {
+        let found = async {
+            loop {
+                match of.query_opt(query, &[]).await.unwrap() {
+                    Some(row) => return row,
+                    None => sleep(Duration::from_millis(20)).await,
+                }
+            }
+        };
+        timeout(DEADLINE, found).await.expect(query)
+    };
+    let receiver = "SELECT pid FROM pg_stat_wal_receiver WHERE status = 'streaming'";
+    let receiver = Pid::from_raw(row(&behind, receiver).await.get(0)).unwrap();
+
+    kill_process(receiver, Signal::STOP).unwrap();
+    for _ in 0..4 {
+        let write = "SELECT pg_logical_emit_message(true, '', ''), pg_switch_wal()";
+        all.batch_execute(write).await.unwrap();
+        all.batch_execute("CHECKPOINT").await.unwrap();
+    }
+    all.batch_execute("CREATE TABLE imported ()").await.unwrap();
+    kill_process(receiver, Signal::CONT).unwrap();
+
+    row(
+        &behind,
+        "SELECT FROM pg_tables WHERE tablename = 'imported'",
+    )
+    .await;
+    copy.stop(Stop::AtOnce).await.unwrap();
+    primary.stop(Stop::AtOnce).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_copy_whose_server_crashes_at_each_start_is_copied_anew() {
     let dir = directory();
     let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());

@@ -27,7 +27,7 @@ use crate::{
     Archive, Backups as _, Datastore, Error, Link, Result, Stop,
     archive::{Good, Trial, now_ms},
     cluster::{Peer, Writes},
-    dumps::{Dump, Spare, prune},
+    dumps::{Dump, Spare, begin_from_backup, prune},
 };
 
 #[derive(Debug, Clone)]
@@ -159,6 +159,7 @@ impl Dump for Fake {
 
     async fn load(&self, _from: &mut (dyn AsyncRead + Send + Unpin)) -> Result<()> {
         pass(self.load_hours).await;
+        fs::create_dir_all(self.data()).unwrap();
         self.run_tool("load")
     }
 
@@ -245,6 +246,20 @@ async fn the_source_and_the_undo_are_kept_between_attempts_and_after_the_last() 
     finish(&server, archive, "primary").await.unwrap();
     assert!(!archive.has(&name).await.unwrap());
     assert_eq!(times(archive).await[..3], [1000, 3000, 4000]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_database_that_a_new_cluster_fails_to_load_is_filled_later() {
+    let (server, _dir, _alone) = fake().await;
+    let good = Good::parse("good/5000/dump/5000").unwrap();
+    let trial = Trial {
+        databases: ["shop".to_owned()].into(),
+        ..Trial::default()
+    };
+    server.archive.add_good(&good, trial).await.unwrap();
+    begin_from_backup(&server).await.unwrap();
+    finish(&server, &server.archive, "primary").await.unwrap();
+    assert_eq!(server.sends.load(Ordering::Relaxed), 1);
 }
 
 const INTERRUPTED: &[u8] =

@@ -311,71 +311,80 @@ async fn run(cli: Cli) -> Result<ExitCode> {
             cluster.name
         ));
     }
-    match cli.command {
+    carry_out(&context, cli.command).await.map_err(|error| {
+        let text = format!("{error:#}");
+        match context.with_cluster(&text) {
+            named if named != text => anyhow::anyhow!(named),
+            _ => error,
+        }
+    })
+}
+
+async fn carry_out(context: &Context, command: Command) -> Result<ExitCode> {
+    let format = context.format;
+    match command {
         Command::Create {
             name,
             team,
             remote,
             yes,
-        } => app::create(&context, name, team, &remote, yes).await,
-        Command::Apps { deleted: false } => app::list(&context).await,
-        Command::Apps { deleted: true } => deleted::list(&context).await,
-        Command::Restore { deleted, name } => deleted::restore(&context, &deleted, name).await,
-        Command::Info => app::info(&context).await,
-        Command::Open => app::open(&context).await,
-        Command::Rename { name } => app::rename(&context, name).await,
+        } => app::create(context, name, team, &remote, yes).await,
+        Command::Apps { deleted: false } => app::list(context).await,
+        Command::Apps { deleted: true } => deleted::list(context).await,
+        Command::Restore { deleted, name } => deleted::restore(context, &deleted, name).await,
+        Command::Info => app::info(context).await,
+        Command::Open => app::open(context).await,
+        Command::Rename { name } => app::rename(context, name).await,
         Command::Delete { purge, yes } => match purge {
-            true => deleted::purge(&context, yes).await,
-            false => app::delete(&context, yes).await,
+            true => deleted::purge(context, yes).await,
+            false => app::delete(context, yes).await,
         },
-        Command::Doctor => return doctor::run(&context).await,
-        Command::Explain { process_type } => explain::run(&context, process_type.as_deref()).await,
+        Command::Doctor => return doctor::run(context).await,
+        Command::Explain { process_type } => explain::run(context, process_type.as_deref()).await,
         Command::Deploy { dir, command } => {
-            return deploy::deploy(&context, dir, command).await;
+            return deploy::deploy(context, dir, command).await;
         }
-        Command::Webhook { command } => deploy::webhook(&context, command).await,
-        Command::GitCredentials { operation } => deploy::git_credentials(&context, &operation),
-        Command::Remote(command) => app::remote(&context, &command).await,
-        Command::Key { command } => key::run(&context, command).await,
+        Command::Webhook { command } => deploy::webhook(context, command).await,
+        Command::GitCredentials { operation } => deploy::git_credentials(context, &operation),
+        Command::Remote(command) => app::remote(context, &command).await,
+        Command::Key { command } => key::run(context, command).await,
         Command::Env {
             process_type,
             command,
-        } => env::run(&context, process_type.as_deref(), command).await,
+        } => env::run(context, process_type.as_deref(), command).await,
         Command::Limit {
             process_type,
             command,
-        } => limit::run(&context, process_type.as_deref(), command).await,
+        } => limit::run(context, process_type.as_deref(), command).await,
         Command::Health { process_type, path } => {
-            health::run(&context, &process_type, path.as_deref()).await
+            health::run(context, &process_type, path.as_deref()).await
         }
-        Command::Scale(args) => scale::run(&context, args).await,
-        Command::Autoscale(args) => autoscale::run(&context, args).await,
-        Command::Cron { command } => cron::run(&context, command).await,
-        Command::Share(args) => scale::share(&context, args).await,
-        Command::Quota(args) => quota::run(&context, args).await,
+        Command::Scale(args) => scale::run(context, args).await,
+        Command::Autoscale(args) => autoscale::run(context, args).await,
+        Command::Cron { command } => cron::run(context, command).await,
+        Command::Share(args) => scale::share(context, args).await,
+        Command::Quota(args) => quota::run(context, args).await,
         Command::Ps {
             all,
             quiet,
             process_type,
-        } => job::list(&context, all, quiet, process_type.as_deref()).await,
-        Command::Top => top::run(&context).await,
-        Command::Metrics(args) => metrics::run(&context, args).await,
-        Command::Log(args) => log::run(&context, args).await,
-        Command::Drain(args) => drain::run(&context, args).await,
-        Command::Alert(args) => alert::run(&context, args).await,
-        Command::Run(args) => return job::run(&context, args).await,
-        Command::Exec { job, command } => return job::exec(&context, &job, command).await,
-        Command::Kill { jobs } => job::kill(&context, &jobs).await,
-        Command::Restart { process_type } => {
-            scale::restart(&context, process_type.as_deref()).await
-        }
-        Command::Route { command } => route::run(&context, command).await,
-        Command::Volume { command } => volume::run(&context, command).await,
-        Command::Database(command) => return database::run(&context, command).await,
-        Command::Link { command } => link::run(&context, command).await,
-        Command::Release { command } => release::run(&context, command).await,
-        Command::Deployment { command } => deployment::run(&context, command).await,
-        Command::People(command) => people::run(&context, command).await,
+        } => job::list(context, all, quiet, process_type.as_deref()).await,
+        Command::Top => top::run(context).await,
+        Command::Metrics(args) => metrics::run(context, args).await,
+        Command::Log(args) => log::run(context, args).await,
+        Command::Drain(args) => drain::run(context, args).await,
+        Command::Alert(args) => alert::run(context, args).await,
+        Command::Run(args) => return job::run(context, args).await,
+        Command::Exec { job, command } => return job::exec(context, &job, command).await,
+        Command::Kill { jobs } => job::kill(context, &jobs).await,
+        Command::Restart { process_type } => scale::restart(context, process_type.as_deref()).await,
+        Command::Route { command } => route::run(context, command).await,
+        Command::Volume { command } => volume::run(context, command).await,
+        Command::Database(command) => return database::run(context, command).await,
+        Command::Link { command } => link::run(context, command).await,
+        Command::Release { command } => release::run(context, command).await,
+        Command::Deployment { command } => deployment::run(context, command).await,
+        Command::People(command) => people::run(context, command).await,
         Command::Cluster { command } => cluster::run(format, command),
         Command::Completions { shell } => completion::script(shell),
         Command::Version => format.print(&env!("CARGO_PKG_VERSION"), |version| {

@@ -143,6 +143,9 @@ pub(crate) enum Action {
     WakeAt(u64),
 }
 
+/// More than a job gets to end after it was told to.
+const LONGEST_STOP: Duration = Duration::from_secs(60);
+
 impl Rollout {
     /// Takes the state of the jobs; returns what must be done about it.
     pub(crate) fn step(&mut self, plan: Plan<'_>, now_ms: u64, observed: &Observed) -> Action {
@@ -166,6 +169,10 @@ impl Rollout {
                 Wait::Trial if are_canaries_up => trial,
                 // A canary that moves to another host gets time to come up there.
                 Wait::Trial => trial.saturating_add(plan.timeout),
+                // The old job may hold a lock that its successor needs.
+                Wait::Down if matches!(plan.strategy, DeployStrategy::OneDownOneUp) => {
+                    plan.timeout.max(LONGEST_STOP)
+                }
                 _ => plan.timeout,
             };
             let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);

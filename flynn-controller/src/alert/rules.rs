@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use flynn_router::Certificate;
+use flynn_router::{Certificate, Domain, HttpRule};
 use flynn_sched::shell_word;
 
 use crate::{
@@ -256,11 +256,24 @@ pub(crate) fn certificate(app: &str, route: &Route, now: Time) -> Option<Alert> 
     );
     let alert = |remedy| alert(format!("the {title}"), format!("The {title}. {remedy}"));
     let word = shell_word(domain);
-    match &rule.tls_problem {
-        Some(why) => Some(alert(format!("It could not be renewed: {why}."))),
-        None => alert("This obtains one that is renewed by itself:".to_owned())
-            .with(format!("flynn -a {app} route update {word} --auto-tls")),
+    let update = format!("flynn -a {app} route update {word}");
+    match (&rule.tls_problem, shared_wildcard(app, rule)) {
+        (Some(why), _) => Some(alert(format!("It could not be renewed: {why}."))),
+        // `--auto-tls` would replace it with a certificate for this one name.
+        (None, Some(all)) => alert(format!(
+            "Other apps use it, too. This uploads a new one for {all}:"
+        ))
+        .with(format!("{update} --tls-cert FILE --tls-key FILE")),
+        (None, None) => alert("This obtains one that is renewed by itself:".to_owned())
+            .with(format!("{update} --auto-tls")),
     }
+}
+
+/// The routers serve routes without a certificate with the controller's. Returns `*.DOMAIN` if that one is for it.
+fn shared_wildcard(app: &str, rule: &HttpRule) -> Option<Domain> {
+    let parent = rule.domain.as_str().strip_prefix("controller.")?;
+    let all = Domain::parse(format!("*.{parent}")).ok()?;
+    (app == "controller" && rule.certificate.as_ref()?.is_for(&all)).then_some(all)
 }
 
 /// Is no job up of a process type that should have some? `jobs` are those of that type, of any release.
@@ -398,7 +411,7 @@ const MAX_TEXT_BYTES: usize = 1000;
 
 #[cfg(test)]
 mod tests {
-    use flynn_router::{Domain, Rule};
+    use flynn_router::Rule;
 
     use super::*;
 
@@ -511,5 +524,24 @@ mod tests {
         }
         let text = certificate("www", &route, now).unwrap().text;
         assert_eq!(text, "a.test has no certificate yet: set the record.");
+    }
+
+    #[test]
+    fn the_wildcard_of_all_apps_is_not_to_be_replaced_with_a_certificate_for_one_name() {
+        for (name, remedy) in [
+            ("*.a.test", "--tls-cert"),
+            ("controller.a.test", "--auto-tls"),
+        ] {
+            let mut ended = rcgen::CertificateParams::new([name.to_owned()]).unwrap();
+            ended.not_after = rcgen::date_time_ymd(2020, 1, 1);
+            let ended = ended
+                .self_signed(&rcgen::KeyPair::generate().unwrap())
+                .unwrap();
+            let domain = Domain::parse("controller.a.test").unwrap();
+            let route = Route::http(domain, "controller".parse().unwrap())
+                .with_certificate(Certificate::without_key(&ended.pem()).unwrap());
+            let alert = certificate("controller", &route, Time::now()).unwrap();
+            assert!(format!("{alert:?}").contains(remedy), "{alert:?}");
+        }
     }
 }

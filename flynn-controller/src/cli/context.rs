@@ -169,6 +169,14 @@ impl Context {
         Ok((self.config.clusters.len() > 1).then_some(name))
     }
 
+    /// Names the cluster in the commands that `text` advises. Without it, they would go to the app of that name in the default one.
+    pub(super) fn with_cluster(&self, text: &str) -> String {
+        match self.cluster_to_name() {
+            Ok(Some(name)) => text.replace("flynn -a ", &format!("flynn -c {name} -a ")),
+            _ => text.to_owned(),
+        }
+    }
+
     /// The first cluster that fits. Several entries may lead to one cluster: the named one is tried first, then the default.
     pub(super) fn find_cluster(&self, fits: impl Fn(&Cluster) -> bool) -> Option<&Cluster> {
         [self.cluster.as_deref(), None]

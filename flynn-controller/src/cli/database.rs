@@ -77,7 +77,7 @@ const PG_DUMP: &str = "pg_dump --format=custom --no-owner --no-acl";
 /// The list always begins with comments, so it was not written if `grep` selects nothing.
 const PG_RESTORE: &str = r#"dir=$(mktemp -d) && cd "$dir" && trap 'rm -r "$dir"' EXIT || exit
 tee /dev/fd/3 3>&1 >head 2>/dev/null | pg_restore --list >all || {
-    echo 'Nothing was changed. If this is a file of SQL, load it with `flynn pg psql < FILE`.' >&2
+    echo "Nothing was changed. If this is a file of SQL, load it with \`$1 < FILE\`." >&2
     exit 1
 }
 refused='^[0-9; ]+((COMMENT - )?(EVENT TRIGGER|EXTENSION (- )?pg_stat_statements|SCHEMA (- )?_heroku)|[A-Z ]+ _heroku)( |$)'
@@ -87,7 +87,7 @@ grep -avE "$refused" all >wanted || {
     exit 1
 }
 cat head - | pg_restore --dbname="$PGDATABASE" --use-list=wanted --clean --if-exists --no-owner --no-acl --single-transaction || {
-    echo 'The restore has failed, and has changed nothing. If the error above names a table or view that depends on a restored one, drop that first with `flynn pg psql`.' >&2
+    echo 'The restore has failed, and has changed nothing. If the error above names a table or view that depends on a restored one, drop that first with' "\`$1\`." >&2
     exit 1
 }
 grep -aq 'SCHEMA - heroku_ext' all || exit 0
@@ -183,7 +183,8 @@ impl Client<'_> {
             PgCommand::Restore { from, .. } => {
                 read_from(from)?;
                 let script = format!("{PG_VERSION}\n{PG_RESTORE}");
-                self.run_script("pg_restore", &script, Vec::new()).await
+                let psql = self.command_line("pg", "psql").await?;
+                self.run_script("pg_restore", &script, vec![psql]).await
             }
         }
     }
@@ -209,7 +210,7 @@ impl Client<'_> {
                 // Otherwise a dump could run commands and read files beside the app's secrets.
                 let args = ["--binary-mode", "--local-infile=0"].map(str::to_owned);
                 let status = self.run_script("mariadb", &script, args.to_vec()).await?;
-                Ok(restored("mysql", status))
+                self.restored("mysql", status).await
             }
         }
     }
@@ -224,9 +225,31 @@ impl Client<'_> {
             }
             MongodbCommand::Restore(RestoreArgs { from, .. }) => {
                 read_from(from)?;
-                Ok(restored("mongodb", tool(MONGORESTORE).await?))
+                self.restored("mongodb", tool(MONGORESTORE).await?).await
             }
         }
+    }
+
+    /// A command for this database that goes to no other, wherever it is typed.
+    async fn command_line(&self, command: &str, verb: &str) -> Result<String> {
+        let (_, app, resource) = self.resource().await?;
+        let line = format!(
+            "flynn -a {} {command} {verb} --name {}",
+            app.name, resource.name
+        );
+        Ok(self.context.with_cluster(&line))
+    }
+
+    /// Passes on the status of a restore that runs in no transaction, and warns if it has failed.
+    async fn restored(&self, command: &str, status: ExitCode) -> Result<ExitCode> {
+        if status != ExitCode::SUCCESS {
+            note("The restore has stopped, and the database may be incomplete.");
+            let restore = self.command_line(command, "restore").await?;
+            note(&format!(
+                "Repeat it, or bring a backup with `{restore} --at TIME`."
+            ));
+        }
+        Ok(status)
     }
 
     /// Restores the database to an earlier time.
@@ -235,10 +258,9 @@ impl Client<'_> {
         let at = Time::parse(at).or_else(|| Time::parse(&in_utc()?));
         let at = at.context("--at takes a time such as '2026-12-24 10:00'")?;
         self.context.on_app_as(Role::Operator).await?;
-        let (_, app, resource) = self.resource().await?;
+        let (_, _, resource) = self.resource().await?;
         let (client, to) = (resource::patient_client(self.context)?, Rewind { at });
-        let cluster = self.context.cluster_to_name()?;
-        let cluster = cluster.map_or_else(String::new, |name| format!(" -c {name}"));
+        let restore = self.command_line(command, "restore").await?;
         note("Restoring. This can take a few minutes for each GB.");
         if command != "pg" {
             note("What apps write during the restore is lost, and an undo does not bring it back.");
@@ -246,7 +268,7 @@ impl Client<'_> {
         let rewound = client.rewind_resource(&resource.provider, &resource.id, &to);
         self.context.format.print(&rewound.await?, |rewound| {
             let (Rewound { at, undo, no_undo }, name) = (rewound, &resource.name);
-            let back = format!("`flynn{cluster} -a {} {command} restore --name {name} --at {undo}`", app.name);
+            let back = format!("`{restore} --at {undo}`");
             match no_undo {
                 None => format!("{name} is as it was at {at}. {back} undoes that."),
                 Some(why) => format!(
@@ -327,16 +349,6 @@ impl Client<'_> {
         };
         attached(&client, &app, job).await
     }
-}
-
-/// Passes on the status of a restore that runs in no transaction, and warns if it has failed.
-fn restored(command: &str, status: ExitCode) -> ExitCode {
-    if status != ExitCode::SUCCESS {
-        note(&format!(
-            "The restore has stopped, and the database may be incomplete: repeat it, or bring a backup with `flynn {command} restore --at TIME`."
-        ));
-    }
-    status
 }
 
 /// Lets `dump` write to a file, which has its name only when all is there.

@@ -21,7 +21,7 @@ use super::{
         Facts, database_problems, deployment_problem, in_maintenance, jobs_of, outdated_variables,
     },
     output::{ago, indented, note},
-    problem::{Problem, texts},
+    problem::{Problem, name_cluster, texts},
 };
 use crate::{
     alert::rules,
@@ -60,6 +60,7 @@ pub(super) async fn run(context: &Context) -> Result<ExitCode> {
         // Nothing else can be asked.
         Err(problem) => findings.problems.push(problem),
     }
+    name_cluster(&mut findings.problems, context);
     context
         .format
         .print(&findings, |findings| match findings.problems.is_empty() {
@@ -430,7 +431,13 @@ async fn diagnose(cluster: &Cluster, error: &ClientError) -> Problem {
             let cause = format!(
                 "What answers at {url} is no controller of Flynn. This names the right domain:"
             );
-            Problem::new(cause).try_command(format!("flynn cluster add --force {name} DOMAIN KEY"))
+            let target = if port == 443 {
+                "https://controller.DOMAIN"
+            } else {
+                "DOMAIN"
+            };
+            Problem::new(cause)
+                .try_command(format!("flynn cluster add --force {name} {target} KEY"))
         }
         ClientError::Timeout { .. } => {
             let cause = format!(

@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::{
     context::{Context, release},
     output::{ago, red},
-    problem::{Problem, texts},
+    problem::{Problem, name_cluster, texts},
     release::{name_in, process_of},
     route::name_of,
 };
@@ -58,7 +58,7 @@ pub(super) async fn run(context: &Context, process_type: Option<&str>) -> Result
         if explained.problems.is_empty() {
             explained.problems.push(no_release(&app));
         }
-        return context.format.print(&explained, show);
+        return print(explained, context);
     };
     let mut release = release(&client, &app, Some(id)).await?;
     if let Some(name) = process_type {
@@ -156,6 +156,11 @@ pub(super) async fn run(context: &Context, process_type: Option<&str>) -> Result
             explained.problems.extend(problem);
         }
     }
+    print(explained, context)
+}
+
+fn print(mut explained: Explained, context: &Context) -> Result<()> {
+    name_cluster(&mut explained.problems, context);
     context.format.print(&explained, show)
 }
 

@@ -2,7 +2,10 @@
 
 use serde::Serialize;
 
-use super::output::{indented, red, yellow};
+use super::{
+    context::Context,
+    output::{indented, red, yellow},
+};
 use crate::model::{Alert, Time};
 
 /// Something that is not as it should be.
@@ -64,6 +67,14 @@ impl From<Alert> for Problem {
             command: alert.command,
             ..Self::new(alert.text)
         }
+    }
+}
+
+/// Makes the commands of these problems go to the cluster that has them.
+pub(super) fn name_cluster(problems: &mut [Problem], context: &Context) {
+    for problem in problems {
+        problem.cause = context.with_cluster(&problem.cause);
+        problem.command = problem.command.as_ref().map(|it| context.with_cluster(it));
     }
 }
 

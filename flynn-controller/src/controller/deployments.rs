@@ -32,7 +32,14 @@ impl Leader {
             // copy is newer only after a client has paused, resumed or abandoned the deployment.
             let ours = rollouts.remove(id);
             let ours = ours.filter(|ours| ours.rollout.steps >= stored.rollout.steps);
-            let record = ours.unwrap_or_else(|| (**stored).clone());
+            let record = ours.unwrap_or_else(|| {
+                let mut record = (**stored).clone();
+                // Nobody has judged the canaries while no controller led.
+                if record.rollout.wait == Wait::Trial {
+                    record.rollout.since_ms = None;
+                }
+                record
+            });
             let status = record.deployment.status;
             if status.is_final() || status == DeploymentStatus::Paused {
                 self.rollouts.insert(id.clone(), record);

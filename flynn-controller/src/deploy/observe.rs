@@ -219,7 +219,7 @@ pub(crate) fn stranded_omni(state: &ClusterState, app: &App, release: &Release) 
         let host = hosts.find(|it| it.unhealthy.is_some() && !it.is_draining)?;
         let (id, why) = (&host.id, host.unhealthy.as_ref()?);
         Some(format!(
-            "`{name}` of {} would stop on {id} and not be replaced, because that host takes no new jobs: {why}. Mend that first, or have an admin type `flynn-host drain {id}`",
+            "`{name}` of {} would stop on {id} and not be replaced, because that host takes no new jobs: {why}. Mend that first. If two other servers take jobs, an admin can also type `flynn-host drain {id}`",
             app.name
         ))
     })

@@ -493,6 +493,11 @@ fn old_jobs_that_stop_slowly_do_not_fail_the_new_release() {
         rollout.step(plan(OneByOne, &goal), 1, &stuck),
         Action::WakeAt(120_000)
     );
+    let hurried = Plan {
+        timeout: Duration::from_secs(5),
+        ..plan(DeployStrategy::OneDownOneUp, &goal)
+    };
+    assert_eq!(rollout.step(hurried, 5000, &stuck), Action::WakeAt(60_000));
     assert_eq!(
         rollout.step(plan(OneByOne, &goal), 120_000, &stuck),
         Action::Complete

@@ -59,6 +59,7 @@ impl Platform {
         let current = self.current_release(&app.id).await?.unwrap_or_default();
         if app.is_system() && !self.caller.is_platform() {
             check_programs(&app, &current, &release)?;
+            check_ports(&app, &current, &release)?;
         }
         if !app.is_system() {
             check_release_command(&current, &release)?;
@@ -217,6 +218,22 @@ fn check_programs(app: &App, current: &Release, release: &Release) -> Result<()>
         "app {} is a part of the platform: a release can change its variables and limits, but not what it runs",
         app.name
     )))
+}
+
+/// Refuses other ports than those of the bootstrap. The other parts of the platform would still use the old ones.
+fn check_ports(app: &App, current: &Release, release: &Release) -> Result<()> {
+    for name in ["HTTP_PORT", "HTTPS_PORT"] {
+        let values = |of: &Release| -> Vec<String> {
+            of.envs().filter_map(|env| env.get(name).cloned()).collect()
+        };
+        if current.env.contains_key(name) && values(current) != values(release) {
+            return Err(Error::refused(format!(
+                "{name} of app {} was chosen at the bootstrap, and the other parts of the platform rely on it: to serve on another port, forward that port to this one",
+                app.name
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Refuses a new volume of the release command: the app would get no record of it, and its data would be left on any host.

@@ -403,6 +403,24 @@ async fn the_git_remote_of_a_renamed_app_is_removed_with_it() {
 }
 
 #[tokio::test]
+async fn advice_names_the_cluster_if_the_user_has_several() {
+    let mut world = World::with_hosts(0).await;
+    let user = world.user().await;
+    user.says("create shop").await;
+    user.says("-a shop env set A=b").await;
+    let add = "-a shop route add http www.example.org --maintenance";
+    user.says(add).await;
+    let said = user.says("-a shop explain").await;
+    assert!(said.contains("flynn -a shop "), "{said}");
+    user.says("cluster add -f --default other example.com key --git-url ssh://other")
+        .await;
+    let said = user.says("-c test -a shop explain").await;
+    assert!(said.contains("flynn -c test -a shop "), "{said}");
+    let told = user.is_told(&format!("-c test {add}")).await;
+    assert!(told.contains("`flynn -c test -a shop route"), "{told}");
+}
+
+#[tokio::test]
 async fn commands_after_a_deletion_stay_on_the_cluster_of_the_deleted_app() {
     let mut world = World::with_hosts(0).await;
     let _controller = world.controller();

@@ -267,6 +267,40 @@ async fn a_part_of_the_platform_gets_no_volume_and_no_second_job_on_each_server(
     assert!(error.contains("a part of the platform"), "{error}");
 }
 
+#[tokio::test]
+async fn a_part_of_the_platform_keeps_its_ports_and_programs() {
+    let world = World::with_hosts(0).await;
+    let platform = &world.platform;
+    let mut app = App::named("router");
+    app.meta.insert(App::SYSTEM.to_owned(), "true".to_owned());
+    let app = platform.create_app(app).await.unwrap();
+    let release = |name: &str, value: &str| {
+        let mut release = release_of(&app, "ok");
+        let variables = [("HTTP_PORT", "80"), (name, value)];
+        let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        release.env.extend(variables);
+        release
+    };
+    let first = platform.create_release(release("A", "b")).await.unwrap();
+    platform.set_release(&app.id, &first.id).await.unwrap();
+    let operator = platform.for_caller(Caller::holder("user"));
+    for (name, why) in [
+        ("HTTP_PORT", "at the bootstrap"),
+        ("LD_PRELOAD", "what it runs"),
+    ] {
+        let error = operator
+            .create_release(release(name, "81"))
+            .await
+            .unwrap_err();
+        assert!(error.to_string().contains(why), "{error}");
+    }
+    // A cluster from before HTTPS has no such port yet.
+    operator
+        .create_release(release("HTTPS_PORT", "8443"))
+        .await
+        .unwrap();
+}
+
 /// They would be announced again, with other names.
 #[tokio::test]
 async fn jobs_that_the_cell_still_has_are_not_forgotten() {

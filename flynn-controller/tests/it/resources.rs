@@ -657,7 +657,7 @@ async fn a_database_is_talked_to_saved_and_read_back_with_its_own_client() {
     let refused = user.flynn("-a shop pg restore -f bad").await;
     assert!(!refused.status.success());
     let told = String::from_utf8(refused.stderr).unwrap();
-    assert!(told.contains("`flynn pg psql < FILE`"), "{told}");
+    assert!(told.contains("`flynn -a shop pg psql --name "), "{told}");
     drop(server);
     assert!(
         !user

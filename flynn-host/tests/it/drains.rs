@@ -424,6 +424,8 @@ async fn https_receivers_get_every_line_beside_a_receiver_that_never_answers() {
     .await;
     host.add(drain("picky", Target::Logplex(resource(addr, "/picky"))))
         .await;
+    host.add(drain("locked", Target::Logplex(resource(addr, "/locked"))))
+        .await;
     let mapped = Target::Elasticsearch(resource(addr, "/mapped/_bulk"));
     host.add(drain("mapped", mapped)).await;
     let of_host = resource(([127, 0, 0, 1], 2375).into(), "/containers/create");
@@ -434,12 +436,14 @@ async fn https_receivers_get_every_line_beside_a_receiver_that_never_answers() {
         .await;
     let lines = web.arrived(|| read_lines(&dir.path().join("picky"))).await;
     let numbers = lines.iter().filter_map(|it| it.text.parse::<u64>().ok());
-    assert!(numbers.eq((1..=5000).filter(|n| *n != 13)));
+    assert!(numbers.eq((1..=5000).filter(|n| ![13, 14].contains(n))));
     let status = host.until("picky", |it| !it.is_failing).await;
     assert!(
-        status.dropped_lines == 1 && has_error(&status, "dropped"),
+        status.dropped_lines == 2 && has_error(&status, "dropped"),
         "{status:?}"
     );
+    let status = host.until("locked", |it| has_error(it, "403")).await;
+    assert_eq!(status.dropped_lines, 0);
     host.until("mapped", |it| it.is_failing && has_error(it, "refuses all"))
         .await;
     for (name, refused) in [("logplex", 0), ("bulk", 1)] {

@@ -1,7 +1,8 @@
 """Takes logplex batches at /logplex and bulk requests at /logs/_bulk, by HTTPS; prints its port.
 
 Each line goes to the file `logplex` or `bulk` as HOST|APP|PROCESS|seq="N"|TEXT. The second request to these two fails after its lines
-were stored. A bulk line with the text 13 is refused, and so is a whole batch with that line at /picky.
+were stored. A bulk line with the text 13 is refused, and so is a whole batch with that line at /picky. There, a web
+firewall also refuses the line 14. /locked refuses every request.
 """
 import base64, collections, http.server, json, re, ssl
 
@@ -11,7 +12,7 @@ requests, stored = collections.Counter(), set()
 
 def logplex(headers, body):
     assert headers['Content-Type'] == 'application/logplex-1' and headers['Logplex-Drain-Token'].startswith('d.')
-    runs = [[int(n) for n in run.split('-')] for run in headers['Flynn-Sequences'].split(',')]
+    runs = [[int(n) for n in run.split('-')] for run in headers['Flynn-Sequences'].split(',') if run]
     sequences = [n for run in runs for n in range(run[0], run[-1] + 1)]
     assert len(sequences) == int(headers['Logplex-Msg-Count'])
     lines = []
@@ -50,10 +51,12 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
     def do_POST(self):
         assert self.headers['Authorization'] == 'Basic ' + base64.b64encode(b'user:s3cret').decode()
-        read = {'/logplex': logplex, '/picky': picky, '/logs/_bulk': bulk, '/mapped/_bulk': mapped}[self.path]
+        read = {'/logplex': logplex, '/picky': picky, '/locked': picky, '/logs/_bulk': bulk, '/mapped/_bulk': mapped}[self.path]
         lines, answer = read(self.headers, self.rfile.read(int(self.headers['Content-Length'])))
         if read is picky and any(line[4] == '13' for line in lines):
             return self.send_error(422)
+        if self.path == '/locked' or read is picky and any(line[4] == '14' for line in lines):
+            return self.send_error(403)
         with open(read.__name__, 'a') as file:
             file.writelines('%s|%s|%s|seq="%d"|%s\n' % line for line in lines)
         requests[read] += 1

@@ -46,6 +46,10 @@ pub(super) async fn drain(
         let stay = |it: Unplaced| (it.group, it.missing.saturating_sub(it.missing_before));
         staying.extend(outcome.unplaced.into_iter().map(stay));
     }
+    // Also for an unhealthy host: its database servers still run.
+    if let Some(warning) = last_server(&state, host) {
+        note(&warning);
+    }
     let by_ms = deadline.map(|deadline| {
         let ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
         SystemClock.now_ms().saturating_add(ms)
@@ -134,12 +138,13 @@ fn warnings(state: &ClusterState, host: &HostId, outcome: &Outcome) -> Vec<Strin
             _ => format!("Warning: {group} keeps {jobs} on this host: no other can take over."),
         })
     });
-    groups.chain(last_server(state, host)).collect()
+    groups.collect()
 }
 
 /// Warns if the drain of a server leaves too few others: a database needs two to take writes.
 fn last_server(state: &ClusterState, host: &HostId) -> Option<String> {
-    if state.host(host)?.host.is_worker {
+    let known = state.host(host)?;
+    if known.host.is_worker || known.lost_since_ms.is_some() {
         return None;
     }
     let others = || {

@@ -137,6 +137,13 @@ impl HttpSink {
         Ok(request.body(batch.bytes.into())?)
     }
 
+    async fn post(&mut self, batch: Batch) -> Result<(StatusCode, Vec<u8>), String> {
+        let max_answer_bytes = self.api.max_answer_bytes(&batch);
+        let request = Self::request(&self.resource, &self.api, batch).await;
+        let request = request.map_err(|error| format!("no request can be made: {error}"))?;
+        within_timeout(self.exchange(request, max_answer_bytes)).await
+    }
+
     /// Returns the status, and the body of a successful answer of the bulk API. Other APIs' bodies are discarded.
     async fn exchange(
         &mut self,
@@ -198,10 +205,15 @@ impl Sink for HttpSink {
     }
 
     async fn send(&mut self, batch: Batch) -> Result<Outcome, String> {
-        let max_answer_bytes = self.api.max_answer_bytes(&batch);
-        let request = Self::request(&self.resource, &self.api, batch).await;
-        let request = request.map_err(|error| format!("no request can be made: {error}"))?;
-        let (status, answer) = within_timeout(self.exchange(request, max_answer_bytes)).await?;
+        let (status, answer) = self.post(batch).await?;
+        // A web firewall refuses lines that look like an attack. With a wrong password, an empty batch is refused, too.
+        if matches!(
+            (status.as_u16(), &self.api),
+            (403 | 406, Api::Logplex { .. })
+        ) && self.post(Batch::default()).await?.0.is_success()
+        {
+            return Ok(Outcome::Refused(status));
+        }
         match (status.as_u16(), &self.api) {
             (200..300, Api::Bulk) => {
                 refused_items(&answer).map(|refused| Outcome::Taken { refused })

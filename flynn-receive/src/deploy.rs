@@ -159,7 +159,10 @@ impl Deployer {
         let has_command =
             |release: &Release| release.processes.get("web").map(|it| !it.args.is_empty());
         if (current.and_then(has_command), has_command(release)) == (Some(true), Some(false)) {
-            let line = "-----> web runs the image's own command now; `flynn scale web=0` stops it";
+            let line = format!(
+                "-----> web runs the image's own command now; `flynn -a {} scale web=0` stops it",
+                app.name
+            );
             console.line(line).await;
         }
         let new = NewDeployment {

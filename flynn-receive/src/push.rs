@@ -285,7 +285,8 @@ impl Pushes {
                 .await
         {
             let warning = format!(
-                "-----> Warning: this push does not contain the deployed commit {deployed}. If that is a mistake, press Ctrl-C, or type `flynn rollback` afterwards"
+                "-----> Warning: this push does not contain the deployed commit {deployed}. If that is a mistake, press Ctrl-C, or type `flynn -a {} rollback` afterwards",
+                turn.app.name
             );
             console.line(warning).await;
         }

@@ -140,7 +140,8 @@ pub(crate) fn raise_start_timeouts(release: &mut Release, app: &App) {
 
 /// The arguments that start `command`, a command line of a Procfile, in an image.
 ///
-/// A container ends with its shell. So the shell becomes the program, or else waits for it after SIGTERM.
+/// Plain words get no shell, so that the image's entrypoint recognises them, as that of Rails must for its migrations. A container
+/// ends with its shell. So a shell becomes the program, or else waits for it after SIGTERM.
 pub(crate) fn in_image(command: &str) -> Vec<String> {
     let first = command.split_whitespace().next().unwrap_or_default();
     let builtins = [
@@ -149,6 +150,10 @@ pub(crate) fn in_image(command: &str) -> Vec<String> {
     let needs_shell = command.contains([';', '&', '|', '<', '>', '(', '`', '\n'])
         || first.contains('=')
         || builtins.contains(&first);
+    let is_plain = |it: char| it.is_ascii_alphanumeric() || " +,-./:=@_".contains(it);
+    if !needs_shell && !first.is_empty() && command.chars().all(is_plain) {
+        return command.split_whitespace().map(str::to_owned).collect();
+    }
     let line = match needs_shell {
         true => format!("trap 'wait; exit 143' TERM; {command}"),
         false => format!("exec {command}"),
@@ -385,7 +390,21 @@ mod tests {
         assert_eq!(release.env, current.env);
         let types: Vec<_> = release.processes.keys().collect();
         assert_eq!(types, [ProcessType::BUILD, "worker"]);
-        assert_eq!(release.processes["worker"].args, in_image("./work"));
+        assert_eq!(release.processes["worker"].args, ["./work"]);
+    }
+
+    #[test]
+    fn the_entrypoint_of_an_image_sees_a_plain_command_as_it_is() {
+        assert_eq!(in_image("./bin/rails  server"), ["./bin/rails", "server"]);
+        for line in [
+            "puma -p $PORT",
+            "cat *.txt",
+            "cat ~/a",
+            "run # now",
+            "run 'a b'",
+        ] {
+            assert_eq!(in_image(line), ["/bin/sh", "-c", &format!("exec {line}")]);
+        }
     }
 
     #[test]

@@ -121,6 +121,8 @@ impl Repository {
             ("receive.shallowUpdate", "true".to_owned()),
             ("receive.advertisePushOptions", "false".to_owned()),
             ("gc.autoDetach", "false".to_owned()),
+            // By default, `gc` takes a thread for each core, and each thread its own memory.
+            ("pack.threads", "1".to_owned()),
         ] {
             command.arg("-c").arg(format!("{name}={value}"));
         }

@@ -43,6 +43,8 @@ impl From<Problem> for Failure {
         let mut failure =
             Self::refused(format!("the authority refused: {}; {remedy}", tame(detail)));
         failure.fault = match kind {
+            // Let's Encrypt says that, too, when it is only busy for a moment.
+            "rateLimited" if problem.status == Some(503) => Fault::Unreachable,
             "rateLimited" => Fault::TooOften,
             "badNonce" => Fault::Hurried,
             "serverInternal" => Fault::Unreachable,

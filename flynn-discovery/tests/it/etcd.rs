@@ -289,7 +289,7 @@ async fn a_full_etcd_is_reported_in_plain_words() {
     let key = Key::parse("key").unwrap();
     let refused = backend.put(&key, "1".into(), Condition::Any).await;
     let why = refused.unwrap_err().to_string();
-    assert!(why.contains("etcd is full: compact"), "{why}");
+    assert!(why.contains("etcd is full: before you restart"), "{why}");
     assert!(!why.contains("grpc"), "{why}");
 }
 

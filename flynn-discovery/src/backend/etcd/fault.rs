@@ -77,7 +77,7 @@ impl Fault {
             Self::Denied(why) => Error::Denied { why },
             Self::Full => Error::Storage {
                 backend: NAME,
-                why: "etcd is full: compact and defragment it, disarm its alarm, and start it with --auto-compaction-retention".to_owned(),
+                why: "etcd is full: before you restart any client, compact and defragment it, disarm its alarm, and start it with --auto-compaction-retention".to_owned(),
                 source: None,
             },
             Self::Lost => Error::Storage {

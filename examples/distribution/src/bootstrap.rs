@@ -471,11 +471,11 @@ mod tests {
         assert!(!Step::parse_all(MANIFEST).unwrap().is_empty());
     }
 
-    /// Each Redis has about six threads, and MariaDB has one for each connection.
+    /// Each Redis has about six threads, and MariaDB and MongoDB have one for each connection.
     #[test]
-    fn redis_and_mariadb_may_have_threads_for_many_databases() {
+    fn database_servers_may_have_threads_for_many_databases() {
         let steps: Vec<serde_json::Value> = serde_json::from_str(MANIFEST).unwrap();
-        for app in ["redis", "mariadb"] {
+        for app in ["redis", "mariadb", "mongodb"] {
             let step = steps.iter().find(|step| step["id"] == app).unwrap();
             let limit = &step["processes"][app]["resources"]["max_procs"]["limit"];
             assert!(limit.as_u64() > Some(880 * 6), "{app}: {limit}");

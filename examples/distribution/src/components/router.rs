@@ -17,11 +17,21 @@ use flynn_discovery::{
     cli::program,
     http::{Health, serve, serve_as, status_route},
 };
-use flynn_router::{DiscoveryRouteStore, Domain, Network, Router, api, listen_shared};
+use flynn_router::{DiscoveryRouteStore, Domain, Limits, Network, Router, api, listen_shared};
+use rustix::process::{Resource, getrlimit};
 use sha2::{Digest as _, Sha256};
 use tokio_util::sync::CancellationToken;
 
 use crate::components::job_env::{self, JobEnv};
+
+/// The operator allows more connections by allowing more open files.
+fn limits() -> Limits {
+    let mut limits = Limits::default();
+    let files = getrlimit(Resource::Nofile).current;
+    let files = files.and_then(|files| usize::try_from(files).ok());
+    limits.max_connections = limits.max_connections.max(files.unwrap_or(0) / 4);
+    limits
+}
 
 /// The router as a job of the platform.
 ///
@@ -77,6 +87,7 @@ pub async fn main() -> Result<()> {
     let _following = job.follow_admissions();
     let routes = Arc::new(DiscoveryRouteStore::new(Arc::clone(&job.backend)));
     let mut builder = Router::builder(routes, Arc::new(job.registry.with_shared_watch()))
+        .with_limits(limits())
         .with_trusted_proxies(trusted);
     if has_proxy_protocol {
         builder = builder.with_proxy_protocol();

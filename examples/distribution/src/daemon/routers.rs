@@ -10,7 +10,7 @@ use std::{
 use async_trait::async_trait;
 use flynn_discovery::{InstanceId, ServiceName};
 use flynn_host::host::Callers;
-use flynn_sched::{Cluster, ClusterState, HostId, Job};
+use flynn_sched::{Cluster, ClusterState, Host, Job};
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -149,14 +149,16 @@ fn told_by(state: &ClusterState, told: &watch::Sender<Routers>) -> BTreeSet<Sock
     let port = setting("HTTP_PORT").and_then(|port| port.parse().ok());
     let addr = |job: &&Arc<Job>| state.host(&job.host)?.host.addr.parse().ok();
     let addrs: BTreeSet<IpAddr> = jobs.iter().filter_map(addr).collect();
-    let cut_off = jobs.iter().filter(|job| is_cut_off(state, &job.host));
+    let servers = servers(state);
+    let hosts = jobs.iter().filter_map(|job| state.host(&job.host));
+    let cut_off = hosts.filter(|it| is_cut_off(&it.host, &servers));
     told.send_if_modified(|routers| {
         let before = routers.clone();
         routers.domain = setting("DOMAIN").cloned();
         let named = setting(FLOATING_ADDRESS).and_then(|addr| addr.parse().ok());
         routers.floating_addr = named.filter(|addr| may_float(*addr, before.floating_addr, state));
         routers.hosts.retain(|addr, _| addrs.contains(addr));
-        routers.cut_off = cut_off.filter_map(addr).collect();
+        routers.cut_off = cut_off.filter_map(|it| it.host.addr.parse().ok()).collect();
         let is_lost = |job: &&&Arc<Job>| {
             state
                 .host(&job.host)
@@ -169,16 +171,18 @@ fn told_by(state: &ClusterState, told: &watch::Sender<Routers>) -> BTreeSet<Sock
     addrs.into_iter().map(at_port).collect()
 }
 
-/// Does the host hear nothing from most servers? Lost ones count, too: a daemon that restarts must not make it look sound.
-fn is_cut_off(state: &ClusterState, id: &HostId) -> bool {
-    let servers = || state.hosts().filter(|it| !it.host.is_worker);
-    let silent = state.host(id).map(|it| &it.host.silent_peers);
-    silent.filter(|it| !it.is_empty()).is_some_and(|silent| {
-        2 * servers()
-            .filter(|it| silent.contains(&it.host.addr))
-            .count()
-            > servers().count()
-    })
+/// Lost servers are among them: a daemon that restarts must not make another host look sound.
+fn servers(state: &ClusterState) -> Vec<&Host> {
+    let hosts = state.hosts().map(|it| &it.host);
+    hosts.filter(|it| !it.is_worker).collect()
+}
+
+/// Is there silence between the host and most `servers`? Their reports count, too: a daemon that has just started reports nothing.
+fn is_cut_off(host: &Host, servers: &[&Host]) -> bool {
+    let is_apart = |server: &&&Host| {
+        host.silent_peers.contains(&server.addr) || server.silent_peers.contains(&host.addr)
+    };
+    2 * servers.iter().filter(is_apart).count() > servers.len()
 }
 
 /// The router whose settings count. While a new release is deployed, it decides, unless its floating address makes it fail.
@@ -222,7 +226,7 @@ const PATIENCE: Duration = Duration::from_millis(700);
 mod tests {
     use flynn_controller::http::Secret;
     use flynn_discovery::{Registry, backend::MemoryBackend};
-    use flynn_sched::{GroupId, Host, JobId, JobSpec, Resources};
+    use flynn_sched::{GroupId, HostId, JobId, JobSpec, Resources};
 
     use super::*;
 
@@ -267,17 +271,21 @@ mod tests {
     }
 
     #[test]
-    fn a_server_stays_cut_off_while_the_daemon_of_another_restarts() {
-        let mut state = ClusterState::default();
+    fn a_server_stays_cut_off_while_its_daemon_or_that_of_another_restarts() {
         let ids = ["a", "b", "c"].map(|it| HostId::parse(it).unwrap());
-        for (id, silent) in ids.iter().zip([&["b", "c"][..], &["a"], &["a"]]) {
-            let mut host = Host::new(id.clone(), Resources::default());
-            host.addr = id.to_string();
-            host.silent_peers = silent.iter().map(ToString::to_string).collect();
-            state = state.host_joined(host, 1).unwrap();
+        for own_report in [&["b", "c"][..], &[]] {
+            let mut state = ClusterState::default();
+            for (id, silent) in ids.iter().zip([own_report, &["a"], &["a"]]) {
+                let mut host = Host::new(id.clone(), Resources::default());
+                host.addr = id.to_string();
+                host.silent_peers = silent.iter().map(ToString::to_string).collect();
+                state = state.host_joined(host, 1).unwrap();
+            }
+            let state = state.host_lost(&ids[1], 2);
+            let servers = servers(&state);
+            let cut_off = servers.iter().filter(|it| is_cut_off(it, &servers));
+            assert_eq!(cut_off.map(|it| &it.id).collect::<Vec<_>>(), [&ids[0]]);
         }
-        let state = state.host_lost(&ids[1], 2);
-        assert_eq!(ids.map(|it| is_cut_off(&state, &it)), [true, false, false]);
     }
 
     #[test]

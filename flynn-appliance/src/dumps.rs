@@ -164,11 +164,21 @@ pub(crate) async fn begin_from_backup(server: &impl Dump) -> Result<()> {
         let spare = Spare::load(server, archive, &good.base).await?;
         // MariaDB's load leaves out a database that fails, as on a full disk.
         let loaded = server.databases(&spare.server.addr().to_string()).await?;
-        for database in &archive.trial_of(&good).await?.databases - &loaded {
-            if !restores::is_recorded(archive, &database).await? {
-                tracing::error!(database, "{FILLED_LATER}");
-                restores::request(archive, &database, &good).await?;
-            }
+        if let Some(database) = archive
+            .trial_of(&good)
+            .await?
+            .databases
+            .difference(&loaded)
+            .next()
+        {
+            spare.remove().await?;
+            let why = format!("{database} could not be loaded from the newest backup");
+            tracing::error!(
+                "{why}: make room on the disk, or look for another cause in the lines above; the next attempt is in ten minutes"
+            );
+            // Each attempt may fill the disk, which others share.
+            sleep(Duration::from_secs(600)).await;
+            return Err(Error::backup(why));
         }
         // Before apps get in: a later restore would discard their first writes.
         let mut lacking = archive.substitutes(&good).await?;
@@ -182,7 +192,7 @@ pub(crate) async fn begin_from_backup(server: &impl Dump) -> Result<()> {
             }
             if let Err(error) = Box::pin(spare.add(archive, &earlier.base, &mut databases)).await {
                 for database in databases {
-                    tracing::error!(database, error = %one_line(&error), "{FILLED_LATER}");
+                    tracing::error!(database, error = %one_line(&error), "a database is filled later: stop its app until its restore is finished");
                     restores::request(archive, database, earlier).await?;
                 }
             }
@@ -475,7 +485,6 @@ fn parse(time: &str) -> Result<u64> {
     Ok(parsed.as_millisecond().try_into().unwrap_or(0))
 }
 
-const FILLED_LATER: &str = "a database is filled later: stop its app until its restore is finished";
 /// The directory of a spare server, within that of ours.
 const SPARE: &str = "spare";
 const HOUR_MS: u64 = 3600 * 1000;

@@ -468,6 +468,12 @@ impl Datastore for Postgres {
             server.stop(Stop::AtOnce, Signal::INT).await;
         }
         let refused_at = running.refused_at;
+        self.connect(running).await?;
+        // If the file cannot be written, the former limit stays.
+        if let (Ok(true), Some(server)) = (self.settings.limit_slots(&self.runner), &running.server)
+        {
+            server.signal(Signal::HUP);
+        }
         let connection = self.connect(running).await?;
         if connection.ask(IS_COPY).await? == "t" {
             // A copy that has replayed past the fork of its upstream's timeline streams the end of the old one again and again.

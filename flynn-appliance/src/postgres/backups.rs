@@ -213,7 +213,6 @@ impl Postgres {
     /// A base without log would depend on archived files of any age: on an idle copy it begins at an old checkpoint.
     async fn make_base(&self, archive: &Archive, base: &Base) -> Result<()> {
         // The trial needs up to half of the free disk for the data, and room for the held log once more. A quarter is left.
-        // `max_slot_wal_keep_size` would not count what else fills the disk.
         let least_bytes = free_bytes(&self.settings.dir)? / 8 * 7;
         let addr = self.settings.addr.to_string();
         let holder = async {

@@ -1,6 +1,6 @@
 //! How a server of PostgreSQL is configured.
 
-use std::{collections::BTreeMap, fmt::Write as _, net::SocketAddr, path::PathBuf};
+use std::{collections::BTreeMap, fmt::Write as _, fs, net::SocketAddr, path::PathBuf};
 
 use flynn_discovery::{InstanceId, http::Secret};
 
@@ -11,6 +11,8 @@ use crate::{
 };
 
 pub(super) const CONFIG: &str = "postgresql.conf";
+/// The part of the configuration that follows the free disk.
+const SLOTS: &str = "slots.conf";
 const PASSWORD: &str = "password";
 pub(super) const ACCESS: &str = "pg_hba.conf";
 /// Where finished files of the log wait until they are stored.
@@ -95,6 +97,19 @@ impl Settings {
         runner.write(&self.dir.join(PASSWORD), &line)
     }
 
+    /// Lets the log that is kept for copies and backups take a quarter of the room: a third of what it leaves free.
+    ///
+    /// Returns whether the limit has changed, so that the server must read its configuration again.
+    pub(super) fn limit_slots(&self, runner: &Runner) -> Result<bool> {
+        let (path, gib) = (self.dir.join(SLOTS), (free_bytes(&self.dir)? / 3) >> 30);
+        let line = format!("max_slot_wal_keep_size = '{gib}GB'\n");
+        let is_new = fs::read_to_string(&path).ok().as_ref() != Some(&line);
+        if is_new {
+            runner.write(&path, &line)?;
+        }
+        Ok(is_new)
+    }
+
     /// Writes the server's configuration. A copy has no `writes`.
     pub(super) fn write(
         &self,
@@ -141,10 +156,8 @@ impl Settings {
             }
             set("ssl", "on".to_owned());
         }
-        // A copy that stays behind must not fill the disk.
-        let most = format!("{}MB", (free_bytes(&self.dir)? / 4) >> 20);
-        let name = "max_slot_wal_keep_size".to_owned();
-        settings.entry(name).or_insert(most);
+        self.limit_slots(runner)?;
+        set("include", SLOTS.to_owned());
         for (name, value) in DEFAULTS {
             let default = || (*value).to_owned();
             settings.entry((*name).to_owned()).or_insert_with(default);

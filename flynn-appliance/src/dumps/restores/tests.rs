@@ -249,7 +249,7 @@ async fn the_source_and_the_undo_are_kept_between_attempts_and_after_the_last() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_database_that_a_new_cluster_fails_to_load_is_filled_later() {
+async fn a_new_cluster_does_not_begin_without_a_database_of_its_backup() {
     let (server, _dir, _alone) = fake().await;
     let good = Good::parse("good/5000/dump/5000").unwrap();
     let trial = Trial {
@@ -257,9 +257,9 @@ async fn a_database_that_a_new_cluster_fails_to_load_is_filled_later() {
         ..Trial::default()
     };
     server.archive.add_good(&good, trial).await.unwrap();
-    begin_from_backup(&server).await.unwrap();
-    finish(&server, &server.archive, "primary").await.unwrap();
-    assert_eq!(server.sends.load(Ordering::Relaxed), 1);
+    let error = begin_from_backup(&server).await.unwrap_err().to_string();
+    assert!(error.contains("shop could not be loaded"), "{error}");
+    assert!(!server.data().exists());
 }
 
 const INTERRUPTED: &[u8] =

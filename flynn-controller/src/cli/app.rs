@@ -209,6 +209,14 @@ pub(super) async fn rename(context: &Context, name: String) -> Result<()> {
             "The name {old} no longer names the app: change the git remotes and webhook URLs that use it. Other apps can take it when its routes are removed."
         ));
     }
+    if context.cluster_to_name()?.is_some() {
+        let cluster = context.cluster()?;
+        note(&format!(
+            "Only a git remote with the new name leads `flynn -a {name}` to the cluster {}: `git remote set-url REMOTE {}` changes one.",
+            cluster.name,
+            cluster.git_remote(name)
+        ));
+    }
     let start = format!("{name}.");
     let routes = client.routes(&app.id).await?;
     let mut rules = routes.iter().filter_map(|route| route.rule.as_http());
@@ -274,8 +282,9 @@ pub(super) async fn delete_and_wait(
         .iter()
         .any(|(known, url)| known == remote && ours.contains(url))
     {
-        let is_other_app =
-            |url: &String| !ours.contains(url) && context::app_of(cluster, url).is_some();
+        let is_other_app = |url: &String| {
+            context::app_of(cluster, url).is_some_and(|it| it != app.name && it != app.first_name())
+        };
         // Without the remote, a following `delete --purge` would go to the default cluster, or to another app.
         if let Some(name) = context.cluster_to_name()? {
             note(&format!(

@@ -85,6 +85,13 @@ impl Cluster {
         parts.map_or("http", |(scheme, _)| scheme)
     }
 
+    /// Where the routers lead to the receiver.
+    pub(super) fn git_host(&self) -> String {
+        let (domain, port) = self.domain();
+        let port = port.map_or_else(String::new, |port| format!(":{port}"));
+        format!("git.{domain}{port}")
+    }
+
     /// The git remote of an app.
     #[must_use]
     pub fn git_remote(&self, app: &str) -> String {

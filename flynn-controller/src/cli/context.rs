@@ -384,10 +384,20 @@ pub(super) fn git_command() -> Command {
     git
 }
 
+/// The app that a git remote leads to: by the cluster's git URL, or through its routers.
 pub(super) fn app_of(cluster: &Cluster, url: &str) -> Option<String> {
-    let rest = url
-        .strip_prefix(cluster.git_url.trim_end_matches('/'))?
-        .strip_prefix('/')?;
+    let by_routers = || {
+        let (_, rest) = url
+            .split_once("://")
+            .filter(|it| it.0.starts_with("http"))?;
+        let (authority, path) = rest.split_once('/')?;
+        let host = authority.rsplit('@').next()?;
+        (host == cluster.git_host() && !authority.contains(['?', '#'])).then_some(path)
+    };
+    let by_git_url = url.strip_prefix(cluster.git_url.trim_end_matches('/'));
+    let rest = by_git_url
+        .and_then(|it| it.strip_prefix('/'))
+        .or_else(by_routers)?;
     let app = rest.strip_suffix(".git").unwrap_or(rest);
     (!app.is_empty() && !app.contains('/')).then(|| app.to_owned())
 }
@@ -401,7 +411,7 @@ mod tests {
         let cluster = Cluster {
             name: "a".to_owned(),
             key: String::new(),
-            controller_url: String::new(),
+            controller_url: "https://controller.a.test".to_owned(),
             git_url: "ssh://git@127.0.0.1:2222".to_owned(),
             addresses: Vec::new(),
             others: [].into(),
@@ -410,6 +420,16 @@ mod tests {
             app_of(&cluster, "ssh://git@127.0.0.1:2222/web.git").as_deref(),
             Some("web")
         );
+        for url in ["https://git.a.test/web.git", "https://me@git.a.test/web"] {
+            assert_eq!(app_of(&cluster, url).as_deref(), Some("web"));
+        }
+        for host in [
+            "git.a.test.org",
+            "evil.test/@git.a.test",
+            "evil.test#@git.a.test",
+        ] {
+            assert_eq!(app_of(&cluster, &format!("https://{host}/web.git")), None);
+        }
         assert_eq!(app_of(&cluster, "ssh://git@127.0.0.1:22220/web.git"), None);
         assert_eq!(app_of(&cluster, "ssh://git@elsewhere:2222/web.git"), None);
     }

@@ -128,7 +128,7 @@ pub(super) async fn webhook(context: &Context, command: Option<WebhookCommand>) 
     let url = format!(
         "{}://{}/webhooks/{}",
         cluster.scheme(),
-        host(cluster),
+        cluster.git_host(),
         app.name
     );
     webhook["url"] = url.into();
@@ -160,7 +160,7 @@ pub(super) fn git_credentials(context: &Context, operation: &str) -> Result<()> 
     let (Some(protocol), Some(name)) = (value("protocol="), value("host=")) else {
         return Ok(());
     };
-    let is_it = |cluster: &Cluster| cluster.scheme() == protocol && host(cluster) == name;
+    let is_it = |cluster: &Cluster| cluster.scheme() == protocol && cluster.git_host() == name;
     // Answer only `get`, and only for the hosts of our clusters.
     if let Some(cluster) = context.find_cluster(is_it).filter(|_| operation == "get") {
         line(&credentials(&cluster.name, &cluster.key)?);
@@ -177,16 +177,9 @@ fn credentials(cluster: &str, key: &str) -> Result<String> {
     Ok(format!("username=flynn\npassword={key}"))
 }
 
-/// Where the routers lead to the receiver.
-fn host(cluster: &Cluster) -> String {
-    let (domain, port) = cluster.domain();
-    let port = port.map_or_else(String::new, |port| format!(":{port}"));
-    format!("git.{domain}{port}")
-}
-
 /// The receiver behind the cluster's routers.
 fn receiver(cluster: &Cluster) -> Result<Http> {
-    Ok(behind_routers(cluster, &host(cluster), "receiver")?)
+    Ok(behind_routers(cluster, &cluster.git_host(), "receiver")?)
 }
 
 /// The content of `flynn.toml`, if it is a regular file. A link could lead to any file of the user.

@@ -304,11 +304,10 @@ impl Findings {
         cluster: &Cluster,
         app: Option<&App>,
     ) -> Result<()> {
-        let leads_there = |url: &str| match app {
-            Some(app) => [&*app.name, app.first_name()]
-                .iter()
-                .any(|name| url == cluster.git_remote(name)),
-            None => url.starts_with(&cluster.git_url),
+        let leads_there = |url: &str| {
+            let is_meant =
+                |name: String| app.is_none_or(|it| name == it.name || name == it.first_name());
+            super::context::app_of(cluster, url).is_some_and(is_meant)
         };
         if !git_remotes().iter().any(|(_, url)| leads_there(url)) {
             let (what, name) = app.map_or(("an app", "APP"), |app| (&*app.name, &*app.name));

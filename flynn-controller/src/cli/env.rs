@@ -88,7 +88,9 @@ pub(super) async fn run(
                     client.mark_secret(&app.id, name).await?;
                 }
             }
-            warnings.iter().for_each(|it| note(it));
+            warnings
+                .iter()
+                .for_each(|it| note(&context.with_cluster(it)));
             Ok(())
         }
         Some(EnvCommand::Seal { names }) => {

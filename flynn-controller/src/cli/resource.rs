@@ -61,9 +61,9 @@ pub(super) async fn run(context: &Context, command: Option<ResourceCommand>) -> 
             });
             if let Some(first) = first {
                 let (app, first, name) = (&app.name, &first.name, &added.name);
-                note(&format!(
+                note(&context.with_cluster(&format!(
                     "{app} has {first} already, whose variables stay as they are. {name} is another, empty database. If you did not want it, an operator removes it with `flynn -a {app} resource remove {name}`."
-                ));
+                )));
             }
             added
         }

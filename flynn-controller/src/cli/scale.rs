@@ -73,7 +73,8 @@ pub(super) async fn restart(context: &Context, process_type: Option<&str>) -> Re
     if let Some(name) = process_type {
         if let Some((kind, _)) = name.split_once('.') {
             bail!(
-                "{name} is a job: `flynn restart {kind}` replaces all jobs of {kind}, `flynn kill {name}` only this one"
+                "{name} is a job: `flynn -a {0} restart {kind}` replaces all jobs of {kind}, `flynn -a {0} kill {name}` only this one",
+                app.name
             );
         }
         process_of(&mut release, name)?;

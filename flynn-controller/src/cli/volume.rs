@@ -38,6 +38,7 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
             let volume = client.add_volume(&app.name, &wanted).await?;
             warn_of_removed(&app, &before, &volume);
             let replaced = how_replaced(&client.app(&app.id).await?, &app.strategy);
+            let replaced = context.with_cluster(&replaced);
             let is_same =
                 |known: &Volume| (&known.id, known.size_bytes) == (&volume.id, volume.size_bytes);
             if before.iter().any(is_same) {

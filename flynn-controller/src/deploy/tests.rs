@@ -495,7 +495,7 @@ fn old_jobs_that_stop_slowly_do_not_fail_the_new_release() {
     );
     let hurried = Plan {
         timeout: Duration::from_secs(5),
-        ..plan(DeployStrategy::OneDownOneUp, &goal)
+        ..plan(OneDownOneUp, &goal)
     };
     assert_eq!(rollout.step(hurried, 5000, &stuck), Action::WakeAt(60_000));
     assert_eq!(

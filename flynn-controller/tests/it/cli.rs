@@ -667,7 +667,7 @@ async fn a_command_that_cannot_be_done_says_what_to_type_instead() {
         ),
         (
             "-a blog restart web.1",
-            "web.1 is a job: `flynn restart web` replaces all jobs of web, `flynn kill web.1` only this one",
+            "web.1 is a job: `flynn -a blog restart web` replaces all jobs of web, `flynn -a blog kill web.1` only this one",
         ),
         (
             "-a blog route add http https://www.example.org/shop",

@@ -164,7 +164,8 @@ impl Oci {
 fn patient_args(spec: &ContainerSpec) -> Vec<String> {
     let mut args = spec.process.args.clone();
     // An image's own tini signals only the shell, which must therefore become the program.
-    let is_tini = |arg: &str| matches!(arg.rsplit('/').next(), Some("tini" | "tini-static"));
+    let is_tini =
+        |arg: &str| arg.rsplit('/').next().and_then(|it| it.split('-').next()) == Some("tini");
     let mut calls = args.windows(2).take_while(|it| !is_tini(&it[0]));
     let shell = calls.position(|it| it[1] == "-c" && has_shell(it));
     if let Some(line) = shell.and_then(|at| args.get_mut(at + 2))

@@ -133,6 +133,8 @@ impl HttpSink {
             let login = BASE64_STANDARD.encode(format!("{user}:{password}"));
             request = request.header(header::AUTHORIZATION, format!("Basic {login}"));
         }
+        // hyper leaves it out for an empty batch, and some servers refuse such a POST.
+        let request = request.header(header::CONTENT_LENGTH, batch.bytes.len());
         let request = request.method(Method::POST).uri(&resource.path);
         Ok(request.body(batch.bytes.into())?)
     }

@@ -6,6 +6,7 @@
 //! ```
 
 mod choice;
+mod cores;
 mod image;
 mod job;
 

@@ -151,7 +151,9 @@ pub(crate) fn in_image(command: &str) -> Vec<String> {
         || first.contains('=')
         || builtins.contains(&first);
     let is_plain = |it: char| it.is_ascii_alphanumeric() || " +,-./:=@_".contains(it);
-    if !needs_shell && !first.is_empty() && command.chars().all(is_plain) {
+    // A script may lack its `#!` line, and hosts signal its programs only if it comes with a shell.
+    let is_script = first.rsplit('.').next() == Some("sh");
+    if !needs_shell && !is_script && !first.is_empty() && command.chars().all(is_plain) {
         return command.split_whitespace().map(str::to_owned).collect();
     }
     let line = match needs_shell {
@@ -402,6 +404,7 @@ mod tests {
             "cat ~/a",
             "run # now",
             "run 'a b'",
+            "./start.sh",
         ] {
             assert_eq!(in_image(line), ["/bin/sh", "-c", &format!("exec {line}")]);
         }

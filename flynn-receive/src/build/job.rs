@@ -146,6 +146,7 @@ impl JobBuildRunner {
             app_env,
             timeout_ms: u64::try_from(BUILD_TIMEOUT.as_millis()).unwrap_or(u64::MAX),
             slug_limit: MAX_SLUG_BYTES,
+            cpu_millis: order.resources.cpu.and_then(|it| it.limit),
             image: order.dockerfile.clone().map(|dockerfile| ImageOrder {
                 app_id: order.app_id.clone(),
                 app_name: order.app_name.clone(),

@@ -41,6 +41,9 @@ pub(crate) struct JobOrder {
     pub(crate) app_env: BTreeMap<String, String>,
     pub(crate) timeout_ms: u64,
     pub(crate) slug_limit: u64,
+    /// The job's limit, in thousandths of a core.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) cpu_millis: Option<i64>,
     /// An image is built, and not a slug.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) image: Option<ImageOrder>,
@@ -131,6 +134,8 @@ async fn build(
             order.app_env.insert(name.to_owned(), value.clone());
         }
     }
+    // The build works without that, unless the host is large.
+    let _ = super::cores::keep_to(order.cpu_millis);
     let scratch = temporary_dir("build")?;
     let timeout = Duration::from_millis(order.timeout_ms);
     if let Some(image) = &order.image {

@@ -45,7 +45,10 @@ pub(super) const VERSION: u32 = 1;
 
 impl<W: Write + Send> Writer<W> {
     pub(super) async fn begin(to: W, passphrase: SecretString, head: &Head) -> Result<Self> {
-        let encrypted = Encryptor::with_user_passphrase(passphrase).wrap_output(to)?;
+        let mut recipient = scrypt::Recipient::new(passphrase);
+        recipient.set_work_factor(WORK_FACTOR);
+        let encryptor = Encryptor::with_recipients(iter::once(&recipient as _))?;
+        let encrypted = encryptor.wrap_output(to)?;
         let mut writer = Self {
             archive: Builder::new(encrypted),
             bytes: 0,
@@ -260,6 +263,8 @@ fn part_of(name: &str, number: u32) -> String {
     }
 }
 
+/// 128 MiB of memory for the key. The default grows with the machine's speed, to more than a small server has.
+const WORK_FACTOR: u8 = 17;
 /// The limit of the program `age`: 4 GiB of memory for the key.
 const MAX_WORK_FACTOR: u8 = 22;
 const HEAD: &str = "backup.json";

@@ -173,7 +173,7 @@ fn told_by(state: &ClusterState, told: &watch::Sender<Routers>) -> BTreeSet<Sock
 
 /// Lost servers are among them: a daemon that restarts must not make another host look sound.
 fn servers(state: &ClusterState) -> Vec<&Host> {
-    let hosts = state.hosts().map(|it| &it.host);
+    let hosts = state.hosts().map(|it| &*it.host);
     hosts.filter(|it| !it.is_worker).collect()
 }
 

@@ -159,10 +159,7 @@ impl Deployer {
         let has_command =
             |release: &Release| release.processes.get("web").map(|it| !it.args.is_empty());
         if (current.and_then(has_command), has_command(release)) == (Some(true), Some(false)) {
-            let line = format!(
-                "-----> web runs the image's own command now; `flynn -a {} scale web=0` stops it",
-                app.name
-            );
+            let line = "-----> web runs the image's own command now; `flynn -a REMOTE scale web=0`, with the git remote of this app, stops it";
             console.line(line).await;
         }
         let new = NewDeployment {

@@ -285,8 +285,7 @@ impl Pushes {
                 .await
         {
             let warning = format!(
-                "-----> Warning: this push does not contain the deployed commit {deployed}. If that is a mistake, press Ctrl-C, or type `flynn -a {} rollback` afterwards",
-                turn.app.name
+                "-----> Warning: this push does not contain the deployed commit {deployed}. If that is a mistake, press Ctrl-C, or type `flynn -a REMOTE rollback` afterwards, with the git remote of this push"
             );
             console.line(warning).await;
         }

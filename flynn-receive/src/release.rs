@@ -152,7 +152,11 @@ pub(crate) fn in_image(command: &str) -> Vec<String> {
         || builtins.contains(&first);
     let is_plain = |it: char| it.is_ascii_alphanumeric() || " +,-./:=@_".contains(it);
     // A script may lack its `#!` line, and hosts signal its programs only if it comes with a shell.
-    let is_script = first.rsplit('.').next() == Some("sh");
+    let is_script = command.split(' ').any(|it| {
+        it.rsplit(['.', '/'])
+            .next()
+            .is_some_and(|end| ["sh", "bash"].contains(&end))
+    });
     if !needs_shell && !is_script && !first.is_empty() && command.chars().all(is_plain) {
         return command.split_whitespace().map(str::to_owned).collect();
     }
@@ -405,6 +409,7 @@ mod tests {
             "run # now",
             "run 'a b'",
             "./start.sh",
+            "bash start",
         ] {
             assert_eq!(in_image(line), ["/bin/sh", "-c", &format!("exec {line}")]);
         }

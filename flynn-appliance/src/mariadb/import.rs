@@ -108,7 +108,7 @@ pub(super) async fn import(
             (Ok(()), _) if step == Step::End => return Ok(()),
             (Ok(()), _) => {}
             (Err(error), Some(database)) if target == Target::Spare => {
-                tracing::warn!(database, error = %one_line(&error), "a database is left out of the backup");
+                tracing::warn!(database, error = %one_line(&error), "a database is left out of the backup, or cannot be loaded from it");
                 let drop = format!("DROP DATABASE IF EXISTS {}", identifier(database));
                 import.leave().await?;
                 import.server.run(&drop).await?;

@@ -97,7 +97,8 @@ impl Settings {
         runner.write(&self.dir.join(PASSWORD), &line)
     }
 
-    /// Lets the log that is kept for copies and backups take a quarter of the room: a third of what it leaves free.
+    /// Limits the log that is kept for copies and backups to a third of the disk that is still free, which is a quarter of what was
+    /// free before.
     ///
     /// Returns whether the limit has changed, so that the server must read its configuration again.
     pub(super) fn limit_slots(&self, runner: &Runner) -> Result<bool> {

@@ -26,9 +26,9 @@ pub(super) async fn run(context: &Context, args: AlertArgs) -> Result<()> {
         None => "flynn alert --all-apps".to_owned(),
     };
     match args.command.unwrap_or(AlertCommand::List) {
-        AlertCommand::List => context
-            .format
-            .print(&list().await?, |it| report(it, &command)),
+        AlertCommand::List => context.format.print(&list().await?, |it| {
+            context.with_cluster(&report(it, &command))
+        }),
         AlertCommand::Add { url, authority } => {
             let (url, authority) = (read_url(url)?, read_authority(authority)?);
             let new = NewAlertReceiver { url, authority };

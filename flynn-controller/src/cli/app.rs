@@ -212,7 +212,7 @@ pub(super) async fn rename(context: &Context, name: String) -> Result<()> {
     if context.cluster_to_name()?.is_some() {
         let cluster = context.cluster()?;
         note(&format!(
-            "Only a git remote with the new name leads `flynn -a {name}` to the cluster {}: `git remote set-url REMOTE {}` changes one.",
+            "Change the app's git remote, or `flynn -a {name}` may go to another cluster than {}: `git remote set-url REMOTE {}`",
             cluster.name,
             cluster.git_remote(name)
         ));

@@ -357,10 +357,10 @@ fn print_removed(context: &Context, app: &App, left: &Resource) -> Result<()> {
         let (app, name) = (&app.name, &left.name);
         match left.kept_until() {
             None => format!("{app} does not use {name} any more; other apps do. Its earlier releases have the password, until `flynn resource rotate {name}` in one of those apps."),
-            end => format!(
+            end => context.with_cluster(&format!(
                 "Removed {name}. Until {} `flynn -a {app} resource restore {name}` brings it back; then what it holds is deleted.",
                 day(end)
-            ),
+            )),
         }
     })
 }

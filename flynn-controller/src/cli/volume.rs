@@ -93,7 +93,7 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
                 day(volume.kept_until()),
                 app.name
             );
-            (volume, text)
+            (volume, context.with_cluster(&text))
         }
         VolumeCommand::Restore(volume) => {
             let (_, id) = find(&client, &app, &volume, false).await?;

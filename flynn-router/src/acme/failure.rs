@@ -121,5 +121,8 @@ mod tests {
             "the authority refused: 192.0.2.1: [2Jrefused; let everybody reach ports 80 and 443";
         assert_eq!(refused.why, expected);
         assert_eq!(problem("rateLimited").fault, Fault::TooOften);
+        let busy = r#"{"type": "urn:ietf:params:acme:error:rateLimited", "status": 503}"#;
+        let busy: Failure = serde_json::from_str::<Problem>(busy).unwrap().into();
+        assert_eq!(busy.fault, Fault::Unreachable);
     }
 }

@@ -36,7 +36,7 @@ pub trait Datastore: fmt::Debug + Send + Sync + 'static {
     /// Is there a database in the data directory? This is asked at each poll, so it must be quick.
     fn has_data(&self) -> bool;
 
-    /// Was the server, at its last [`link`](Self::link), a copy that needs long to apply the writes that it has received? A fail-over
+    /// Was the server, at its last [`link`](Self::link), a copy that needs long to apply its upstream's writes? A fail-over
     /// would wait for that, so none is made on request.
     fn is_behind(&self) -> bool {
         false

@@ -15,7 +15,10 @@ use std::{
     collections::BTreeSet,
     net::SocketAddr,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -52,6 +55,7 @@ pub struct Postgres {
     restoring: Mutex<()>,
     /// The databases that this process restores. A restore holds a second reference to its name until it ends.
     restores: Mutex<BTreeSet<Arc<str>>>,
+    is_behind: AtomicBool,
     /// Keeps jobs from getting the port of a spare server while it does not listen.
     _port: Option<TcpSocket>,
 }
@@ -125,6 +129,7 @@ impl Postgres {
             archive: None,
             restoring: Mutex::default(),
             restores: Mutex::default(),
+            is_behind: false.into(),
             _port: None,
         })
     }
@@ -348,6 +353,10 @@ impl Datastore for Postgres {
         self.data().exists()
     }
 
+    fn is_behind(&self) -> bool {
+        self.is_behind.load(Ordering::Relaxed)
+    }
+
     fn is_full(&self) -> bool {
         is_full(&self.settings.dir)
     }
@@ -475,7 +484,10 @@ impl Datastore for Postgres {
             server.signal(Signal::HUP);
         }
         let connection = self.connect(running).await?;
-        if connection.ask(IS_COPY).await? == "t" {
+        let is_copy = connection.ask(IS_COPY).await? == "t";
+        let is_behind = is_copy && connection.ask(IS_BEHIND).await? == "t";
+        self.is_behind.store(is_behind, Ordering::Relaxed);
+        if is_copy {
             // A copy that has replayed past the fork of its upstream's timeline streams the end of the old one again and again.
             // The upstream then reports an end before our position. Ask for that position first: both grow.
             let replayed = connection.ask("SELECT pg_last_wal_replay_lsn()").await?;
@@ -610,6 +622,8 @@ const SENDERS: &str =
 /// The bytes of all databases.
 const SIZE: &str = "SELECT sum(pg_database_size(oid)) FROM pg_database";
 const IS_COPY: &str = "SELECT pg_is_in_recovery()";
+/// Has the upstream 128 MiB of log that this copy has not applied? That takes ten seconds on a slow network.
+const IS_BEHIND: &str = "SELECT coalesce(latest_end_lsn - pg_last_wal_replay_lsn() > 134217728, false) FROM pg_stat_wal_receiver";
 const POSITION: &str = "SELECT pg_current_wal_flush_lsn() - '0/0'";
 const WRITE_LOG: &str =
     "SET LOCAL synchronous_commit = local; SELECT pg_logical_emit_message(true, 'flynn', '')";

@@ -42,6 +42,7 @@ impl Postgres {
             archive: None,
             restoring: Mutex::default(),
             restores: Mutex::default(),
+            is_behind: false.into(),
             _port: Some(port),
         })
     }

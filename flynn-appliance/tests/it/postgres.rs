@@ -271,6 +271,23 @@ async fn a_large_import_does_not_outrun_a_slow_copy() {
         "SELECT FROM pg_tables WHERE tablename = 'imported'",
     )
     .await;
+
+    // Such a copy says that it is behind, so that nobody asks for a fail-over.
+    for (call, is_behind) in [("pause", true), ("resume", false)] {
+        let call = format!("SELECT pg_wal_replay_{call}()");
+        behind.batch_execute(&call).await.unwrap();
+        for _ in 0..10 * u8::from(is_behind) {
+            let write = "SELECT pg_logical_emit_message(true, '', ''), pg_switch_wal()";
+            all.batch_execute(write).await.unwrap();
+        }
+        let noticed = async {
+            while copy.is_behind() != is_behind {
+                sleep(Duration::from_millis(20)).await;
+                copy.link().await.unwrap();
+            }
+        };
+        timeout(DEADLINE, noticed).await.expect(&call);
+    }
     copy.stop(Stop::AtOnce).await.unwrap();
     primary.stop(Stop::AtOnce).await.unwrap();
 }

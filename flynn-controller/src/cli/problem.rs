@@ -72,9 +72,12 @@ impl From<Alert> for Problem {
 
 /// Makes the commands of these problems go to the cluster that has them.
 pub(super) fn name_cluster(problems: &mut [Problem], context: &Context) {
+    // Once for all: finding the cluster runs git, and the doctor may have hundreds of problems.
+    let plain = "flynn -a ";
+    let named = context.with_cluster(plain);
     for problem in problems {
-        problem.cause = context.with_cluster(&problem.cause);
-        problem.command = problem.command.as_ref().map(|it| context.with_cluster(it));
+        problem.cause = problem.cause.replace(plain, &named);
+        problem.command = problem.command.as_ref().map(|it| it.replace(plain, &named));
     }
 }
 

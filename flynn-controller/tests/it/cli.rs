@@ -2,6 +2,7 @@
 
 mod clusters;
 mod health;
+mod limits;
 mod logout;
 mod output;
 mod remotes;
@@ -265,63 +266,12 @@ async fn a_release_is_compared_with_the_one_that_it_replaced() {
 }
 
 #[tokio::test]
-async fn the_default_limits_are_shown_before_the_first_push() {
-    let mut world = World::with_hosts(0).await;
-    let user = world.user().await;
-    world.platform.create_app(App::named("shop")).await.unwrap();
-    let defaults = "(default):  cpu=1000  max_fd=10000  memory=1GiB  temp_disk=100MiB\n";
-    assert_eq!(user.says("-a shop limit").await, defaults);
-    user.says("-a shop env set A=1").await;
-    assert_eq!(user.says("-a shop limit").await, defaults);
-}
-
-#[tokio::test]
 async fn a_user_who_sets_port_is_told_that_the_host_sets_it() {
     let mut world = World::with_hosts(0).await;
     let user = world.user().await;
     world.platform.create_app(App::named("shop")).await.unwrap();
     let told = user.is_told("-a shop env set PORT=6000").await;
     assert!(told.contains("gets PORT from its host"), "{told}");
-}
-
-#[tokio::test]
-async fn limits_are_shown_and_set_in_a_new_release() {
-    let mut world = World::with_hosts(0).await;
-    let user = world.user().await;
-    world.blog(0).await;
-    let shown = user.says("-a blog limit").await;
-    assert_eq!(
-        shown.trim_end(),
-        "web:  cpu=1000  max_fd=10000  memory=1GiB  temp_disk=100MiB"
-    );
-    let set = "-a blog limit set web memory=512M cpu=500 max_fd=2000 max_pids=100 disk=1G";
-    assert_eq!(user.says(set).await, "Created release v2.\n");
-    assert_eq!(user.says(set).await, "Nothing changes.\n");
-    let shown = user.says("-a blog limit -t web").await;
-    assert_eq!(
-        shown.trim_end(),
-        "web:  cpu=500  max_fd=2000  max_pids=100  memory=512MiB  temp_disk=1GiB"
-    );
-    user.says("-a blog limit set slugbuilder memory=2G").await;
-    let shown = user.says("-a blog limit -t slugbuilder").await;
-    assert!(shown.contains("memory=2GiB  temp_disk=8GiB"), "{shown}");
-    let unknown = user.flynn("-a blog limit set wbe memory=1G").await;
-    let said = String::from_utf8(unknown.stderr).unwrap();
-    assert!(said.contains("the app has no process type wbe"), "{said}");
-    assert!(said.contains("flynn.toml, under [limit.wbe]"), "{said}");
-}
-
-#[tokio::test]
-async fn a_one_off_job_gets_the_limits_of_web_that_are_above_the_defaults() {
-    let mut world = World::with_hosts(1).await;
-    let _controller = world.controller();
-    let user = world.user().await;
-    world.blog(0).await;
-    user.says("-a blog limit set web memory=2G disk=50M").await;
-    user.says("-a blog run -d sleep").await;
-    let state = world.cluster.snapshot().await.unwrap();
-    let limit = state.groups().next().unwrap().spec.limit;
-    assert_eq!((limit.memory_bytes, limit.disk_bytes), (2 << 30, 100 << 20));
 }
 
 #[tokio::test]
@@ -523,30 +473,6 @@ async fn whoever_links_apps_is_told_where_the_other_one_answers() {
     user.says("create api").await;
     let said = user.is_told("-a shop link add api").await;
     assert!(said.contains("http://web.api.discoverd:5000"), "{said}");
-}
-
-#[tokio::test]
-async fn no_limit_is_raised_above_what_the_largest_host_has() {
-    let mut world = World::with_hosts(1).await;
-    let user = world.user().await;
-    world.blog(0).await;
-    for (limit, why) in [
-        (
-            "memory=900G",
-            "no host has 900 GiB of memory for web; the most is 64 GiB",
-        ),
-        (
-            "cpu=100000",
-            "no host has 100000 thousandths of a processor for web; the most is 64000",
-        ),
-    ] {
-        let said = user
-            .is_told(&format!("-a blog limit set web {limit}"))
-            .await;
-        assert!(said.contains(why), "{said}");
-    }
-    user.says("-a blog limit set web memory=64G cpu=64000")
-        .await;
 }
 
 #[tokio::test]

@@ -1,5 +1,7 @@
 //! The service scheduler on simulated cells: each test is one story.
 
+mod omni;
+
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use flynn_sched::{
@@ -514,73 +516,6 @@ fn a_group_that_stops_first_keeps_its_job_until_a_host_takes_new_jobs() {
 }
 
 #[test]
-fn an_omni_group_has_a_job_on_each_matching_host_and_on_new_ones() {
-    let cell = SimCluster::new(1);
-    let tagged = |id: &str| {
-        let mut host = host(id, 1000);
-        host.tags.insert("edge".to_owned(), "yes".to_owned());
-        host
-    };
-    cell.join(tagged("a")).unwrap();
-    cell.join(host("b", 1000)).unwrap();
-    let mut omni = group("g", GroupKind::Omni { per_host: 2 }, 10);
-    omni.spec = Arc::new(JobSpec {
-        constraints: vec![Constraint::Tag {
-            key: "edge".to_owned(),
-            value: "yes".to_owned(),
-        }],
-        ..JobSpec::default()
-    });
-    cell.put_group(omni.clone());
-    run(&cell, SECOND);
-    assert_eq!(up(&cell.state()), spread([("a", 2)]));
-    cell.join(tagged("c")).unwrap();
-    run(&cell, SECOND);
-    assert_eq!(up(&cell.state()), spread([("a", 2), ("c", 2)]));
-    // A host whose record cannot be read has no tags.
-    let unreadable = Host {
-        unhealthy: Some("this release cannot read its record".to_owned()),
-        ..host("c", 1000)
-    };
-    cell.join(unreadable).unwrap();
-    run(&cell, 5 * SECOND);
-    assert_eq!(cell.counters().stopped, 0);
-    cell.join(tagged("c")).unwrap();
-    omni.kind = GroupKind::Omni { per_host: 1 };
-    cell.put_group(omni);
-    cell.join(Host {
-        is_draining: true,
-        ..tagged("a")
-    })
-    .unwrap();
-    run(&cell, SECOND);
-    assert_eq!(up(&cell.state()), spread([("c", 1)]));
-    cell.lose(&host_id("c"));
-    run(&cell, MINUTE);
-    cell.bring_back(&host_id("c"));
-    run(&cell, MINUTE);
-    assert_eq!(up(&cell.state()), spread([("c", 1)]));
-    assert_eq!(cell.counters().started, 4, "nothing was started anew");
-}
-
-#[test]
-fn an_omni_group_says_which_host_lacks_room() {
-    let cell = SimCluster::new(1);
-    cell.join(host("a", 100)).unwrap();
-    cell.join(host("b", 5)).unwrap();
-    cell.put_group(group("g", GroupKind::Omni { per_host: 1 }, 10));
-    run(&cell, SECOND);
-    assert_eq!(up(&cell.state()), spread([("a", 1)]));
-    let state = cell.state();
-    let status = state.group_status(&group_id("g")).unwrap();
-    assert_eq!(status.missing, 1);
-    assert_eq!(
-        status.blocked.as_deref().unwrap(),
-        "host b: needs 10 MiB of memory, 5 MiB is free"
-    );
-}
-
-#[test]
 fn groups_of_higher_priority_are_placed_first() {
     let cell = SimCluster::new(1);
     cell.join(host("a", 10)).unwrap();
@@ -659,46 +594,6 @@ fn the_same_seed_gives_the_same_run() {
 }
 
 /// What the router's `edge` is: one job on each host, which is meant to be up on all but one at any time.
-#[test]
-fn an_omni_group_whose_description_changes_is_replaced_host_by_host() {
-    for seed in 0..10 {
-        let cell = cell(seed, &["a", "b", "c"]);
-        let edge = |version: &str, mib| {
-            let mut edge = group("g", GroupKind::Omni { per_host: 1 }, mib);
-            let env = [("VERSION".to_owned(), version.to_owned())];
-            Arc::make_mut(&mut edge.spec).env = env.into();
-            edge
-        };
-        // The second description does not fit beside the first, the third beside the second does.
-        for (version, mib) in [("1", 600), ("2", 500), ("3", 100)] {
-            cell.put_group(edge(version, mib));
-            let mut scheduler = ServiceScheduler::new();
-            for _ in 0..300 {
-                cell.run(&mut [&mut scheduler], Duration::from_millis(20));
-                let up = up_count(&cell.state());
-                assert!(version == "1" || up >= 2, "{up} are up:\n{}", cell.log());
-            }
-            let state = cell.state();
-            let id = group_id("g");
-            let jobs = state.jobs_of(&id);
-            let current = jobs.filter(|job| job.spec.env["VERSION"] == version && !job.is_stopping);
-            assert_eq!(current.count(), 3, "{}", cell.log());
-            assert_eq!(up_count(&state), 3);
-        }
-    }
-}
-
-#[test]
-fn an_omni_group_that_cannot_start_anew_keeps_what_runs() {
-    let cell = cell(1, &["a", "b", "c"]);
-    cell.put_group(group("g", GroupKind::Omni { per_host: 1 }, 10));
-    run(&cell, SECOND);
-    cell.behave(group_id("g"), Behaviour::Fails(Duration::from_millis(1)));
-    cell.put_group(group("g", GroupKind::Omni { per_host: 1 }, 11));
-    run(&cell, MINUTE);
-    assert!(up_count(&cell.state()) >= 2, "{}", cell.log());
-}
-
 #[test]
 fn a_group_that_names_its_scheduler_is_left_alone() {
     let cell = cell(1, &["a"]);

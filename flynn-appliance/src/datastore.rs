@@ -17,6 +17,7 @@ use crate::{
     Result,
     cluster::{Peer, Writes},
     server::{file, sync_parent},
+    user_files,
 };
 
 /// One kind of database, and one server of it with its data directory.
@@ -121,17 +122,16 @@ pub trait Databases: fmt::Debug + Send + Sync + 'static {
 /// [`Error::File`](crate::Error::File) when it can neither be read nor written.
 pub fn identity(dir: &Path) -> Result<InstanceId> {
     let path = dir.join("id");
-    let read = || match fs::read_to_string(&path) {
+    let read = || match user_files::read_to_string(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let id = Uuid::new_v4().simple().to_string();
-            fs::create_dir_all(dir)?;
-            let new = dir.join("id.new");
-            // The database's user may have put a link there: root must not follow it.
+            user_files::create_dir_all(dir)?;
+            let new = user_files::pin(&dir.join("id.new"))?;
             let _ = fs::remove_file(&new);
             let mut created = fs::File::create_new(&new)?;
             created.write_all(id.as_bytes())?;
             created.sync_all()?;
-            fs::rename(&new, &path)?;
+            fs::rename(&new, user_files::pin(&path)?)?;
             sync_parent(&path)?;
             Ok(id)
         }

@@ -32,6 +32,7 @@ use crate::{
     backups::{BETWEEN_LOOKS, no_archive, pause_after, primary_of_last},
     cluster::Writes,
     server::{check_room, clear, file, lock_dir, remove, spare_addr},
+    user_files,
 };
 
 /// A kind of database whose servers can write all their data to one stream. Such a kind gets [`Backups`].
@@ -199,7 +200,7 @@ pub(crate) async fn begin_from_backup(server: &impl Dump) -> Result<()> {
         }
         spare.server.stop(Stop::Cleanly).await?;
         let data = spare.server.data();
-        fs::rename(&data, server.data()).map_err(|source| file(&data, source))?;
+        user_files::rename(&data, &server.data()).map_err(|source| file(&data, source))?;
         spare.remove().await?;
     }
     Ok(())

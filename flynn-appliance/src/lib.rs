@@ -14,6 +14,7 @@ mod mongodb;
 mod postgres;
 mod redis;
 mod server;
+mod user_files;
 
 pub use archive::Archive;
 pub use backups::{Backups, Restored};

@@ -18,7 +18,7 @@ use std::{
 use nix::unistd::{User, geteuid};
 use parking_lot::Mutex;
 use rustix::{
-    fs::{Mode, OFlags, fsync, open, statvfs},
+    fs::{CWD, Mode, OFlags, mkfifoat, open, statvfs},
     io::retry_on_intr,
     process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, kill_process_group, waitid},
 };
@@ -31,7 +31,10 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{Error, Result, Stop};
+use crate::{
+    Error, Result, Stop,
+    user_files::{self, pin},
+};
 
 /// The user that runs the programs, if we are root; else we run them as ourselves.
 #[derive(Debug, Clone)]
@@ -146,7 +149,9 @@ impl Runner {
     /// The user may have put a link in its place. So a link must lead to a directory that the user owns already.
     pub(crate) fn own_dir(&self, dir: &Path) -> Result<()> {
         let own = || -> io::Result<()> {
-            fs::create_dir_all(dir)?;
+            user_files::create_dir_all(dir)?;
+            let pinned = pin(dir)?;
+            let dir = pinned.as_ref();
             if dir.is_symlink() {
                 let owner = fs::metadata(dir)?.uid();
                 return match &self.user {
@@ -170,7 +175,7 @@ impl Runner {
         let new = path.with_extension("new");
         let write = || {
             self.create(&new)?.write_all(text.as_bytes())?;
-            fs::rename(&new, path)
+            user_files::rename(&new, path)
         };
         write().map_err(|source| file(path, source))
     }
@@ -182,7 +187,7 @@ impl Runner {
             let mut created = self.create(&new)?;
             created.write_all(text.as_bytes())?;
             created.sync_all()?;
-            fs::rename(&new, path)?;
+            user_files::rename(&new, path)?;
             sync_parent(path)
         };
         write().map_err(|source| file(path, source))
@@ -190,8 +195,8 @@ impl Runner {
 
     /// Makes an empty file that only the user reads, in place of the old one.
     pub(crate) fn create(&self, path: &Path) -> io::Result<fs::File> {
-        // The user owns the directory, and may have put a link there: root must not follow it.
-        let _ = fs::remove_file(path);
+        let path = pin(path)?;
+        let _ = fs::remove_file(&path);
         let mut options = fs::OpenOptions::new();
         let options = options.write(true).create_new(true).mode(0o600);
         let file = options.open(path)?;
@@ -199,8 +204,10 @@ impl Runner {
         Ok(file)
     }
 
-    /// Lets the user read and write a file. A link is not followed.
-    pub(crate) fn give(&self, path: &Path) -> io::Result<()> {
+    /// Makes a named pipe that only the user reads and writes.
+    pub(crate) fn make_pipe(&self, path: &Path) -> io::Result<()> {
+        let path = pin(path)?;
+        mkfifoat(CWD, path.as_ref(), Mode::RUSR | Mode::WUSR)?;
         match &self.user {
             Some(user) => lchown(path, Some(user.uid.as_raw()), Some(user.gid.as_raw())),
             None => Ok(()),
@@ -390,10 +397,8 @@ pub(crate) fn find(names: &[&str], remedy: &'static str) -> Result<PathBuf> {
 
 /// Waits until a file's content and name are on the disk.
 pub(crate) fn sync_file(path: &Path) -> Result<()> {
-    // The user may have put a link or a pipe there: root must not follow it, or wait for it.
-    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let synced = open(path, flags, Mode::empty()).and_then(fsync);
-    synced.map_err(|source| file(path, source.into()))?;
+    let synced = user_files::open(path).and_then(|it| it.sync_all());
+    synced.map_err(|source| file(path, source))?;
     sync_parent(path).map_err(|source| file(path, source))
 }
 
@@ -409,9 +414,10 @@ pub(crate) fn may_exist(path: &Path) -> bool {
 
 /// Removes a file or directory, if it is there. A power cut does not bring it back.
 pub(crate) fn remove(path: &Path) -> Result<()> {
-    let removed = match path.symlink_metadata() {
-        Ok(found) if found.is_dir() => fs::remove_dir_all(path),
-        Ok(_) => fs::remove_file(path),
+    let found = pin(path).and_then(|pinned| Ok((fs::symlink_metadata(&pinned)?, pinned)));
+    let removed = match found {
+        Ok((found, pinned)) if found.is_dir() => fs::remove_dir_all(pinned),
+        Ok((_, pinned)) => fs::remove_file(pinned),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => Err(error),
     };
@@ -545,6 +551,25 @@ mod tests {
         assert_eq!((found.uid(), found.mode() & 0o777), (ours, 0o755));
         // An operator may have moved the data to another disk.
         runner(ours).own_dir(&link).unwrap();
+    }
+
+    #[test]
+    fn nothing_is_changed_behind_a_link_that_replaces_a_directory_on_the_way() {
+        if !geteuid().is_root() {
+            return;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let [link, other] = ["trial", "etc"].map(|it| dir.path().join(it));
+        fs::create_dir_all(other.join("data")).unwrap();
+        std::os::unix::fs::symlink(&other, &link).unwrap();
+        let runner = Runner::new("nobody", "").unwrap();
+        lchown(&link, runner.user.as_ref().map(|it| it.uid.as_raw()), None).unwrap();
+        runner.write(&link.join("slots.conf"), "").unwrap_err();
+        runner.own_dir(&link.join("data")).unwrap_err();
+        remove(&link.join("data")).unwrap_err();
+        runner.own_dir(&link.join("spool")).unwrap_err();
+        crate::identity(&link).unwrap_err();
+        assert_eq!(fs::read_dir(other).unwrap().count(), 1);
     }
 
     /// Those of PostgreSQL would keep its shared memory, and no new server could start.

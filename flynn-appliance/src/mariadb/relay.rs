@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::Position;
+use crate::{Position, user_files};
 
 /// The files, the oldest first.
 pub(super) fn logs(data: &Path) -> io::Result<Vec<PathBuf>> {
@@ -35,7 +35,7 @@ pub(super) struct Received<'a> {
 pub(super) fn received(logs: &[PathBuf], done: Position) -> io::Result<Received<'_>> {
     let (mut begun, mut is_alone, mut complete, mut next) = (0, false, 0, None);
     for path in logs {
-        let log = fs::read(path)?;
+        let log = user_files::read(path)?;
         let mut events = log.get(MAGIC..).unwrap_or_default();
         while let Some(length) = events.get(9..13) {
             let length = u32::from_le_bytes(length.try_into().expect("it has four bytes"));

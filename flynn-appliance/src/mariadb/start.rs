@@ -1,6 +1,6 @@
 //! Starts a server: its first data, its configuration, and the upgrade of its own tables.
 
-use std::{fs, path::PathBuf};
+use std::path::PathBuf;
 
 use rustix::process::Signal;
 
@@ -13,6 +13,7 @@ use crate::{
     Result,
     dumps::Dump as _,
     server::{Server, file, find, remove},
+    user_files,
 };
 
 impl Mariadb {
@@ -72,7 +73,7 @@ impl Mariadb {
         ];
         let program = find(&["mariadb-install-db"], INSTALL)?;
         self.runner.run(&program, args).await?;
-        fs::rename(&new, self.data()).map_err(|source| file(&new, source))
+        user_files::rename(&new, &self.data()).map_err(|source| file(&new, source))
     }
 
     /// Adapts the server's own tables, if another major version has made them. Each member does so for itself.
@@ -82,7 +83,7 @@ impl Mariadb {
         version: &str,
     ) -> Result<()> {
         let notes = ["mariadb_upgrade_info", "mysql_upgrade_info"];
-        let read = |name| fs::read_to_string(self.data().join(name)).ok();
+        let read = |name| user_files::read_to_string(&self.data().join(name)).ok();
         let made_by = notes.into_iter().find_map(read);
         if made_by.is_some_and(|made_by| major(&made_by) == major(version)) {
             return Ok(());

@@ -7,7 +7,8 @@ use flynn_discovery::one_line;
 use flynn_host::blob::BlobName;
 use futures::future::join;
 use tokio::{
-    io::duplex,
+    fs::File,
+    io::{AsyncReadExt as _, duplex},
     sync::watch,
     time::{Instant, sleep, timeout},
 };
@@ -26,6 +27,7 @@ use crate::{
     backups::{BETWEEN_LOOKS, no_archive, pause_after, primary_of_last},
     cluster::Role,
     server::{check_room, clear, file, free_bytes},
+    user_files,
 };
 
 impl Postgres {
@@ -79,7 +81,7 @@ impl Postgres {
             return Ok(());
         }
         let known = self.settings.dir.join(FORK);
-        let own = fs::read_to_string(&known).unwrap_or_default();
+        let own = user_files::read_to_string(&known).unwrap_or_default();
         let (system, last) = (self.system()?, archive.last_fork().await?);
         let is_forked = last > own;
         // The first files after a fork go to the old series: those of a copy may hold writes that were given up. Those of the
@@ -90,7 +92,9 @@ impl Postgres {
             for fork in forks.iter().flatten() {
                 let stored = format!("log/{system}{fork}/{name}");
                 if !archive.has(&stored).await? {
-                    let content = tokio::fs::read(&path).await.map_err(failed)?;
+                    let mut log = File::from_std(user_files::open(&path).map_err(failed)?);
+                    let mut content = Vec::new();
+                    log.read_to_end(&mut content).await.map_err(failed)?;
                     let put = timeout(UPLOAD, archive.put(&stored, content)).await;
                     put.map_err(|_| {
                         Error::backup(format!("{stored} was not stored within {UPLOAD:?}"))
@@ -277,7 +281,7 @@ impl Postgres {
     /// The system identifier of our data, which is the first thing in this file in all versions.
     pub(super) fn system(&self) -> Result<String> {
         let path = self.data().join("global/pg_control");
-        let control = fs::read(&path).map_err(|source| file(&path, source))?;
+        let control = user_files::read(&path).map_err(|source| file(&path, source))?;
         let id = control.first_chunk().copied().unwrap_or_default();
         Ok(u64::from_ne_bytes(id).to_string())
     }
@@ -342,7 +346,7 @@ fn drop_if_short(spool: &Path, free_bytes: u64) -> Result<()> {
     // small, and restores need them to find later writes.
     for name in names.iter().filter(|it| !it.ends_with(".history")) {
         // Not `remove`: a sync for each file is too slow while the disk fills up.
-        if let Err(source) = fs::remove_file(spool.join(name))
+        if let Err(source) = user_files::pin(&spool.join(name)).and_then(fs::remove_file)
             && source.kind() != ErrorKind::NotFound
         {
             return Err(file(spool, source));

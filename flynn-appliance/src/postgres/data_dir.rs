@@ -18,6 +18,7 @@ use crate::{
     archive::now_ms,
     cluster::Peer,
     server::{RETRY, file, free_bytes, is_full, remove},
+    user_files,
 };
 
 impl Postgres {
@@ -38,7 +39,7 @@ impl Postgres {
     pub(super) fn remove_stale_lock(&self) -> Result<()> {
         let lock = self.data().join("postmaster.pid");
         let holder = || {
-            let pid: u32 = fs::read_to_string(&lock)
+            let pid: u32 = user_files::read_to_string(&lock)
                 .ok()?
                 .lines()
                 .next()?
@@ -109,7 +110,7 @@ impl Postgres {
             return Ok(());
         }
         let kept = self.settings.dir.join(format!("data.kept-{}", now_ms()));
-        fs::rename(self.data(), &kept).map_err(|source| file(&kept, source))?;
+        user_files::rename(&self.data(), &kept).map_err(|source| file(&kept, source))?;
         tracing::warn!(
             path = %kept.display(),
             "the primary has the data of another cluster, so this member's data were moved aside: delete them if the primary has the right ones"
@@ -232,7 +233,7 @@ impl Postgres {
 
     pub(super) fn replace_data(&self, new: &Path) -> Result<()> {
         self.remove_data()?;
-        fs::rename(new, self.data()).map_err(|source| file(new, source))?;
+        user_files::rename(new, &self.data()).map_err(|source| file(new, source))?;
         remove(&self.unfinished())
     }
 }

@@ -3,7 +3,6 @@
 use std::{convert::Infallible, fs::File, process::Stdio, sync::Arc};
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
-use rustix::fs::{CWD, Mode, mkfifoat};
 use tokio::{
     fs,
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines, duplex},
@@ -24,6 +23,7 @@ use crate::{
     backups::no_archive,
     cluster::Writes,
     server::{clear, file, lock_dir, runs},
+    user_files,
 };
 
 impl Postgres {
@@ -171,7 +171,7 @@ impl Postgres {
         args.push(format!("--file={}", path.display()));
         self.runner.run(&program, args).await?;
         Ok(Dump {
-            file: File::open(&path).map_err(|source| file(&path, source))?,
+            file: user_files::open(&path).map_err(|source| file(&path, source))?,
             owner,
             tighten,
         })
@@ -478,12 +478,8 @@ impl<'s> Log<'s> {
     fn open(server: &'s Postgres) -> Result<Self> {
         let [asked, told] = ["asked", "told"].map(|name| server.settings.dir.join(name));
         for path in [&asked, &told] {
-            let made = mkfifoat(CWD, path, Mode::RUSR | Mode::WUSR);
-            made.map_err(|source| file(path, source.into()))?;
-            server
-                .runner
-                .give(path)
-                .map_err(|source| file(path, source))?;
+            let made = server.runner.make_pipe(path);
+            made.map_err(|source| file(path, source))?;
         }
         let mut open = pipe::OpenOptions::new();
         // So that neither side waits for the other one to open it.

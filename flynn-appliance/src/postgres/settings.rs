@@ -1,6 +1,6 @@
 //! How a server of PostgreSQL is configured.
 
-use std::{collections::BTreeMap, fmt::Write as _, fs, net::SocketAddr, path::PathBuf};
+use std::{collections::BTreeMap, fmt::Write as _, net::SocketAddr, path::PathBuf};
 
 use flynn_discovery::{InstanceId, http::Secret};
 
@@ -8,6 +8,7 @@ use crate::{
     Result,
     cluster::{Peer, Writes},
     server::{Runner, free_bytes, parts},
+    user_files,
 };
 
 pub(super) const CONFIG: &str = "postgresql.conf";
@@ -104,7 +105,7 @@ impl Settings {
     pub(super) fn limit_slots(&self, runner: &Runner) -> Result<bool> {
         let (path, gib) = (self.dir.join(SLOTS), (free_bytes(&self.dir)? / 3) >> 30);
         let line = format!("max_slot_wal_keep_size = '{gib}GB'\n");
-        let is_new = fs::read_to_string(&path).ok().as_ref() != Some(&line);
+        let is_new = user_files::read_to_string(&path).ok().as_ref() != Some(&line);
         if is_new {
             runner.write(&path, &line)?;
         }

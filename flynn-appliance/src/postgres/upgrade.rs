@@ -21,6 +21,7 @@ use crate::{
     Datastore as _, Error, Result, Stop,
     cluster::Writes,
     server::{Runner, clear, file, free_bytes, remove},
+    user_files,
 };
 
 impl Postgres {
@@ -113,7 +114,8 @@ impl Postgres {
         remove(&dir.join(SPOOL))?;
         let new = dir.join(NEW).join("data");
         let exchange = || {
-            renameat_with(CWD, &new, CWD, self.data(), RenameFlags::EXCHANGE)?;
+            let (new, old) = (user_files::pin(&new)?, user_files::pin(&self.data())?);
+            renameat_with(CWD, new.as_ref(), CWD, old.as_ref(), RenameFlags::EXCHANGE)?;
             fs::File::open(dir)?.sync_all()
         };
         exchange().map_err(|source| file(&new, source))?;
@@ -184,7 +186,7 @@ impl Postgres {
             format!("--dbname={}", old.conninfo("postgres")),
         ];
         self.runner.run(&self.program("pg_dumpall")?, dump).await?;
-        let users = fs::read_to_string(&path).map_err(|source| file(&path, source))?;
+        let users = user_files::read_to_string(&path).map_err(|source| file(&path, source))?;
         // `initdb` has made this one.
         let users = users.replacen(&format!("\nCREATE ROLE {USER};\n"), "\n", 1);
         self.runner.write(&path, &users)?;

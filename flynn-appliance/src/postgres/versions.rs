@@ -9,7 +9,7 @@ use std::{
 };
 
 use super::{Postgres, client::Connection, settings::INSTALL};
-use crate::{Error, Result};
+use crate::{Error, Result, user_files};
 
 /// The directories with PostgreSQL's programs, by major version: those of Debian's packages, and those on `PATH`.
 pub(super) fn installed() -> BTreeMap<u32, PathBuf> {
@@ -64,7 +64,7 @@ impl Connection {
 impl Postgres {
     /// The major version that made the data, if there are any.
     pub(super) fn version(&self) -> Option<u32> {
-        let version = fs::read_to_string(self.data().join("PG_VERSION")).ok()?;
+        let version = user_files::read_to_string(&self.data().join("PG_VERSION")).ok()?;
         version.trim().parse().ok()
     }
 

@@ -7,11 +7,11 @@
 //! time that their hosts give them to stop.
 
 use std::{
-    fs::{self, File},
-    io,
+    fs::File,
+    io::{self, Write as _},
     net::IpAddr,
     os::unix::fs::OpenOptionsExt as _,
-    path::{Path, PathBuf},
+    path::Path,
     sync::Arc,
     time::Duration,
 };
@@ -22,6 +22,7 @@ use flynn_discovery::{
     backend::{Prefix, list_all},
 };
 use flynn_sched::Host;
+use rustix::fs::OFlags;
 use tokio::time::{sleep, timeout};
 
 use super::{Kind, cluster::clusters_that_need};
@@ -29,7 +30,6 @@ use crate::identity;
 
 /// A job's way to the data on its server. The job has them from [`finish`](Self::finish) until this is dropped.
 pub(super) struct Handover {
-    path: PathBuf,
     /// Locked by the job that uses the data. It has the ids of that job's release and of the job.
     file: File,
     is_locked: bool,
@@ -43,16 +43,18 @@ pub(super) struct Handover {
 
 impl Handover {
     pub(super) fn new(data_dir: &Path, release: String, job: String) -> io::Result<Self> {
-        let path = data_dir.join("lock");
-        // The directory belongs to the database's user, who may have put a link there.
+        // The directory belongs to the database's user, who may have put a link or a pipe there.
+        let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
         let mut options = File::options();
-        let no_links = rustix::fs::OFlags::NOFOLLOW.bits().cast_signed();
-        options.append(true).create(true).custom_flags(no_links);
-        let open = |path: &Path| options.open(path);
+        options
+            .read(true)
+            .append(true)
+            .create(true)
+            .custom_flags(flags);
+        let open = |name| options.open(data_dir.join(name));
         Ok(Self {
-            file: open(&path)?,
-            successors: open(&data_dir.join("successors"))?,
-            path,
+            file: open("lock")?,
+            successors: open("successors")?,
             is_locked: false,
             release,
             job,
@@ -62,7 +64,7 @@ impl Handover {
 
     /// Waits until the old job may stop, or has ended. The members on this server listen at `addr`.
     pub(super) async fn begin(&mut self, store: &Arc<dyn Backend>, kind: Kind, addr: IpAddr) {
-        let holder = fs::read_to_string(&self.path).unwrap_or_default();
+        let holder = io::read_to_string(&self.file).unwrap_or_default();
         if let Some((release, old)) = holder.split_once(' ')
             && release == self.release
         {
@@ -92,8 +94,11 @@ impl Handover {
         drop(turn);
         self.lock().await;
         let _ = self.successors.unlock();
+        let emptied = self.file.set_len(0);
         // On a full disk the databases must still start.
-        if let Err(error) = fs::write(&self.path, format!("{} {}", self.release, self.job)) {
+        if let Err(error) =
+            emptied.and_then(|()| write!(self.file, "{} {}", self.release, self.job))
+        {
             tracing::warn!(%error, "the next restart of this job will not wait for the other servers");
         }
     }
@@ -262,6 +267,17 @@ mod tests {
 
     fn addr(server: usize) -> IpAddr {
         format!("10.0.0.1{server}").parse().unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_link_that_replaces_the_lock_is_not_written_through() {
+        let dir = TempDir::new().unwrap();
+        let (lock, other) = (dir.path().join("lock"), dir.path().join("other"));
+        let mut job = Handover::new(dir.path(), "v1".to_owned(), "job".to_owned()).unwrap();
+        std::fs::remove_file(&lock).unwrap();
+        std::os::unix::fs::symlink(&other, &lock).unwrap();
+        job.finish().await;
+        assert!(!other.exists());
     }
 
     #[tokio::test(start_paused = true)]

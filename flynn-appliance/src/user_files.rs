@@ -1,0 +1,149 @@
+//! Root's access to files in directories that belong to a database's user.
+//!
+//! That user can replace each file and directory there with a link or a pipe, at any moment. So a user's link is followed only to a
+//! directory of the same user, and never to a file.
+
+use std::{
+    ffi::OsStr,
+    fs::{self, File},
+    io::{self, Read as _},
+    os::{fd::AsRawFd as _, unix::fs::MetadataExt as _},
+    path::{Path, PathBuf},
+};
+
+use rustix::{
+    fs::{CWD, Mode, OFlags, openat, readlinkat},
+    io::Errno,
+    process::geteuid,
+};
+
+/// A path whose directory is open, so that nobody can exchange that directory any more. Its last part may still be a link.
+pub(crate) struct Pinned {
+    path: PathBuf,
+    _dir: File,
+}
+
+impl AsRef<Path> for Pinned {
+    fn as_ref(&self) -> &Path {
+        &self.path
+    }
+}
+
+/// Opens the directory that holds `path`.
+pub(crate) fn pin(path: &Path) -> io::Result<Pinned> {
+    let path = std::path::absolute(path)?;
+    let (parent, name) = match (path.parent(), path.file_name()) {
+        (Some(parent), Some(name)) => (parent, name),
+        _ => (&*path, ".".as_ref()),
+    };
+    let mut dir = File::from(openat(CWD, "/", DIRECTORY, Mode::empty())?);
+    for part in parent.iter().skip(1) {
+        dir = match openat(&dir, part, DIRECTORY | OFlags::NOFOLLOW, Mode::empty()) {
+            Err(Errno::NOTDIR | Errno::LOOP) => follow(&dir, part)?,
+            opened => opened?.into(),
+        };
+    }
+    let opened = PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd()));
+    // Without /proc, callers would take each file for missing.
+    if !opened.is_symlink() {
+        return Err(io::Error::other("/proc is not mounted: mount it"));
+    }
+    Ok(Pinned {
+        path: opened.join(name),
+        _dir: dir,
+    })
+}
+
+/// Opens the directory to which the link `name` in `dir` leads.
+fn follow(dir: &File, name: &OsStr) -> io::Result<File> {
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let link = File::from(openat(dir, name, flags, Mode::empty())?);
+    let found = link.metadata()?;
+    if !found.is_symlink() {
+        return Err(Errno::NOTDIR.into());
+    }
+    let target = readlinkat(&link, "", Vec::new())?;
+    let target = File::from(openat(dir, &*target, DIRECTORY, Mode::empty())?);
+    if ![0, geteuid().as_raw(), target.metadata()?.uid()].contains(&found.uid()) {
+        return Err(io::Error::other(format!(
+            "{} in this path is a link whose owner does not own its target: remove the link, or if you made it, give it to root with `chown -h root`",
+            name.display()
+        )));
+    }
+    Ok(target)
+}
+
+/// Opens a regular file for reading.
+pub(crate) fn open(path: &Path) -> io::Result<File> {
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    match openat(CWD, pin(path)?.as_ref(), flags, Mode::empty()).map(File::from) {
+        Ok(file) if file.metadata()?.is_file() => Ok(file),
+        Ok(_) | Err(Errno::LOOP) => Err(io::Error::other(
+            "this is a link or a special file: put a regular file in its place",
+        )),
+        Err(error) => Err(error.into()),
+    }
+}
+
+pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
+    let mut content = Vec::new();
+    open(path)?.read_to_end(&mut content)?;
+    Ok(content)
+}
+
+pub(crate) fn read_to_string(path: &Path) -> io::Result<String> {
+    io::read_to_string(open(path)?)
+}
+
+pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    fs::rename(pin(from)?, pin(to)?)
+}
+
+pub(crate) fn create_dir_all(dir: &Path) -> io::Result<()> {
+    let dir = std::path::absolute(dir)?;
+    let dirs: Vec<_> = dir.ancestors().take_while(|it| !it.is_dir()).collect();
+    let mut missing = dirs.into_iter().rev();
+    missing.try_for_each(|it| fs::create_dir_all(pin(it)?))
+}
+
+/// Without `O_DIRECTORY`, Linux would not mount a disk that is mounted on demand.
+const DIRECTORY: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{lchown, symlink};
+
+    use rustix::fs::mkfifoat;
+
+    use super::*;
+
+    #[test]
+    fn no_link_and_no_pipe_is_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let [file, link, pipe] = ["file", "link", "pipe"].map(|it| dir.path().join(it));
+        fs::write(&file, "text").unwrap();
+        symlink(&file, &link).unwrap();
+        mkfifoat(CWD, &pipe, Mode::RWXU).unwrap();
+        assert_eq!(read(&file).unwrap(), b"text");
+        read(&link).unwrap_err();
+        read(&pipe).unwrap_err();
+    }
+
+    #[test]
+    fn a_users_link_leads_only_to_that_users_directories() {
+        if !geteuid().is_root() {
+            return;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let [link, other] = ["spool", "other"].map(|it| dir.path().join(it));
+        fs::create_dir(&other).unwrap();
+        fs::write(other.join("file"), "text").unwrap();
+        symlink("other", &link).unwrap();
+        // Root's link is an operator's, who may have moved the data to another disk.
+        for (of_link, of_dir, is_followed) in [(0, 1, true), (1, 1, true), (1, 0, false)] {
+            lchown(&link, Some(of_link), None).unwrap();
+            lchown(&other, Some(of_dir), None).unwrap();
+            assert_eq!(read(&link.join("file")).is_ok(), is_followed);
+        }
+    }
+}

@@ -51,7 +51,7 @@ impl RaftConfig {
         self
     }
 
-    /// Founds a cluster, of which this member is the only voter at first, if its store is empty.
+    /// Founds a cluster, of which this member is the only voter at first, unless its store holds a cluster's data.
     ///
     /// Use it only for the first start of the first member. Otherwise, after the loss of its disk, that member founds
     /// an empty cluster beside the existing one.

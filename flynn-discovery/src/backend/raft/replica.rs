@@ -40,7 +40,7 @@ pub(crate) trait Shell {
 #[derive(Debug, Clone)]
 pub(crate) struct ReplicaConfig {
     pub(crate) cell: String,
-    /// The cluster id and this member's address, if it founds a cluster when its store is new. Otherwise it waits to be
+    /// The cluster id and this member's address, if it founds a cluster when its store is unused. Otherwise it waits to be
     /// added.
     pub(crate) founds: Option<(u64, String)>,
     /// Bounds of the log.
@@ -75,9 +75,14 @@ impl Replica {
         shell: &mut impl Shell,
         now: Instant,
     ) -> Result<Self, Failure> {
-        let (state, view) = match &recovered.identity {
-            Some(_) => restore(recovered)?,
-            None => begin(settings.me, config, shell)?,
+        // A member that has never heard from another has promised nothing, so it may still found a cluster.
+        let is_unused = recovered.hard_state.term == 0
+            && recovered.applied.index == 0
+            && recovered.entries.is_empty();
+        let is_new = recovered.identity.is_none() || (is_unused && config.founds.is_some());
+        let (state, view) = match is_new {
+            true => begin(settings.me, config, shell)?,
+            false => restore(recovered)?,
         };
         let applied = state.applied.index;
         let mut core = Core::new(settings, view, applied, now).map_err(Failure::State)?;

@@ -169,6 +169,25 @@ async fn a_store_of_a_later_release_is_not_called_damaged() {
     assert!(!text.contains("damaged"), "{text}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_was_never_added_can_still_found_a_cluster_once() {
+    let store = MemoryLog::new();
+    let start =
+        |config| RaftBackend::start(config, store.clone(), ChannelNetwork::new().transport());
+    let config = || RaftConfig::new("host-0", "test");
+    start(config()).await.unwrap().shutdown().await.unwrap();
+    let founder = start(config().founding()).await.unwrap();
+    within("a write", put(&founder, 0)).await.unwrap();
+    founder.shutdown().await.unwrap();
+    let again = start(config().founding()).await.unwrap();
+    assert!(
+        within("a read", again.get(&key(0)))
+            .await
+            .unwrap()
+            .is_some()
+    );
+}
+
 /// A name, and what is done to a directory.
 type Case = (&'static str, fn(&Path));
 

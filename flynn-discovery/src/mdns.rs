@@ -327,7 +327,8 @@ fn describe(service: &ServiceName, instance: &Instance) -> Result<ServiceInfo> {
     attributes.extend(instance.attributes.iter().map(|(k, v)| (&**k, &**v)));
     let names: BTreeSet<String> = attributes.iter().map(|(k, _)| k.to_lowercase()).collect();
     let len: usize = attributes.iter().map(|(k, v)| k.len() + v.len() + 2).sum();
-    if names.len() < attributes.len() || names.contains("") || len > MAX_TXT {
+    let has_bad_name = names.contains("") || instance.attributes.contains_key(PROTO);
+    if names.len() < attributes.len() || has_bad_name || len > MAX_TXT {
         return Err(refused(format!(
             "mDNS carries at most {MAX_TXT} bytes of attributes, whose names differ in more than case and are not {PROTO:?}: leave some out"
         )));

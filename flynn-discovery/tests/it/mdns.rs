@@ -150,6 +150,12 @@ fn what_needs_a_store_is_refused_with_a_way_out() {
         let nowhere = register(&registry, "one", "203.0.113.1:80").await;
         let error = nowhere.unwrap_err().to_string();
         assert!(error.contains("an address of this machine"), "{error}");
+        let instance = Instance::new("one", "127.0.0.1:80", "tcp").unwrap();
+        let instance = instance.with_attribute("proto", "http");
+        let options = RegisterOptions::default();
+        let confusing = registry.register(&chat(), instance, options).await;
+        let error = confusing.unwrap_err().to_string();
+        assert!(error.contains("\"proto\""), "{error}");
     });
 }
 

@@ -79,6 +79,28 @@ async fn the_example_of_each_buildpack_is_built_and_answers() {
     say_skipped(&skipped);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_go_program_is_compiled_without_c_only_if_it_does_not_import_sqlite() {
+    let sqlite = "github.com/mattn/go-sqlite3";
+    let module = format!("module shop\nrequire {sqlite} v1.0.0\nreplace {sqlite} => ./sqlite\n");
+    let mut app = Workshop::new();
+    // As the real one, it has a stub for builds without C.
+    app.file("go.mod", &module)
+        .file("sqlite/go.mod", &format!("module {sqlite}\n"))
+        .file("sqlite/stub.go", "package sqlite3\n")
+        .file("sqlite/c.go", "package sqlite3\nimport \"C\"\n");
+    let main = format!("package main\nimport _ \"{sqlite}\"\nfunc main() {{}}\n");
+    app.file("main.go", &main);
+    app.env.insert("CC".to_owned(), "false".to_owned());
+    app.refusal().await;
+    assert!(app.output.contains("CGO_ENABLED=0"), "{}", app.output);
+    app.file(
+        "main.go",
+        "package main\nimport _ \"net\"\nfunc main() {}\n",
+    );
+    app.build().await.unwrap();
+}
+
 /// Says it to who runs the tests: what a test prints is not shown when it passes.
 pub(crate) fn say_skipped(what: &[&str]) {
     if !what.is_empty() {

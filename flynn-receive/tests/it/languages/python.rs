@@ -47,6 +47,18 @@ fn the_development_server_of_django_is_never_guessed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_guessed_server_of_flask_shows_visitors_no_source() {
+    let app = Workshop::new();
+    let source = "import flask\napp = flask.Flask(__name__)\napp.route('/')(lambda: 1 / 0)\n";
+    app.file("requirements.txt", "flask\npython-dotenv\n")
+        .file(".flaskenv", "FLASK_DEBUG=1\n")
+        .file("app.py", source);
+    let answer = answer_of(app, "web: flask ").await;
+    assert!(answer.contains("Internal Server Error"), "{answer}");
+    assert!(!answer.contains("Traceback"), "{answer}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_server_of_a_python_app_is_guessed_from_what_is_installed() {
     let mut workshop = Workshop::new();
     workshop

@@ -195,7 +195,7 @@ fn missing(
         let mut fields = kept(head, buffer, facts.hsts);
         fields.any(|field| buffer[field.name.clone()].eq_ignore_ascii_case(name.as_bytes()))
     };
-    let hsts = (facts.hsts && !is_said(HSTS)).then(|| (HSTS, format!("max-age={HSTS_SECONDS}")));
+    let hsts = (facts.hsts && !is_said(HSTS)).then(hsts_header);
     // A proxy must add a missing Date (RFC 9110, 6.6.1).
     let is_dated = head.status < 200 || is_said("date");
     let date = (!is_dated).then(|| ("Date", date(facts.now)));
@@ -203,6 +203,10 @@ fn missing(
 }
 
 /// Tells browsers to use HTTPS only.
+pub(crate) fn hsts_header() -> (&'static str, String) {
+    (HSTS, format!("max-age={HSTS_SECONDS}"))
+}
+
 const HSTS: &str = "Strict-Transport-Security";
 /// A year.
 const HSTS_SECONDS: u32 = 365 * 24 * 3600;

@@ -78,7 +78,8 @@ pub(crate) fn acceptor(certificates: Arc<Certificates>) -> TlsAcceptor {
     let mut config = config
         .with_no_client_auth()
         .with_cert_resolver(certificates);
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), ACME_TLS.to_vec()];
+    let protocols = [b"h2".as_slice(), b"http/1.1", b"http/1.0", ACME_TLS];
+    config.alpn_protocols = protocols.map(<[u8]>::to_vec).into();
     // Without session tickets, returning clients need a full handshake: slower, but correct.
     if let Ok(tickets) = aws_lc_rs::Ticketer::new() {
         config.ticketer = tickets;

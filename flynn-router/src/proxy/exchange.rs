@@ -233,7 +233,13 @@ impl Exchange {
             },
         };
         let next = match routed {
-            Err(answer) => self.answer_unforwarded(client, &mut access, &answer).await,
+            Err(mut answer) => {
+                // Otherwise browsers would never get HSTS from a domain that only redirects.
+                if self.origin.scheme == "https" && target.as_ref().is_some_and(|it| it.hsts) {
+                    answer.headers.push(forward::hsts_header());
+                }
+                self.answer_unforwarded(client, &mut access, &answer).await
+            }
             Ok(target) => match self.prepare(target) {
                 Ok(request) => {
                     let via = target.choose(request.sticky_endpoint());

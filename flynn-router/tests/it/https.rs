@@ -140,6 +140,23 @@ async fn a_route_may_lead_from_http_to_https_and_keep_browsers_there() {
 }
 
 #[tokio::test]
+async fn the_routers_own_answers_keep_browsers_on_https_too() {
+    let ca = Authority::new();
+    let route = http("a.test", "www").with_certificate(ca.certify(&["a.test"]));
+    let route = with_rule(route, |rule| {
+        rule.hsts = true;
+        rule.policy.redirect_to = Some("https://www.a.test".parse().unwrap());
+    });
+    let (_stage, addr) = start(Scene::new().route(route).await).await;
+    for version in ["--http2", "--http1.1", "--http1.0"] {
+        let args = ["--include", version];
+        let answer = ca.curl(addr, &args, "https://a.test/").await.unwrap();
+        let line = "\nstrict-transport-security: max-age=31536000\r\n";
+        assert!(answer.to_ascii_lowercase().contains(line), "{answer}");
+    }
+}
+
+#[tokio::test]
 async fn long_bodies_pass_both_ways_encrypted() {
     let backend = Backend::mirror().await;
     let ca = Authority::new();

@@ -129,7 +129,7 @@ impl Receiving<'_> {
                 false => timeout.max(SHORTEST_WAIT).min(limits.idle_timeout),
             };
             match self.timer.limit(limit, fill).await {
-                Ok(Err(error)) if error.kind() == io::ErrorKind::NotConnected => {
+                Ok(Err(error)) if is_h2 && error.kind() == io::ErrorKind::NotConnected => {
                     return Err(Failure::Connect);
                 }
                 // A refused stream. On a socket of HTTP/1, this error can follow a request that was sent.

@@ -473,18 +473,17 @@ impl Platform {
             let owner = Place::app(resource.apps.first().map_or("", String::as_str));
             let is_of_team = self.current_place(&owner).await?.team == app.team;
             let (app, name) = (&app.name, &resource.name);
-            let remedy = if resource.removed_at.is_some() {
-                format!(
+            let remedy = match (is_of_team, resource.removed_at) {
+                (true, Some(_)) => format!(
                     "unset that variable, or keep the database with `flynn -a {app} resource restore {name}`"
-                )
-            } else if is_of_team {
-                format!(
+                ),
+                (true, None) => format!(
                     "share it with `flynn -a {app} resource attach {name}`, or unset that variable"
-                )
-            } else {
-                format!(
+                ),
+                (false, Some(_)) => "have its team unset that variable".to_owned(),
+                (false, None) => format!(
                     "have its team unset that variable, or lock it out with `flynn resource rotate {name}`"
-                )
+                ),
             };
             let why = format!(
                 "{app} has a copy of the URL or password of the database {name}, and would lose its data: {remedy}"

@@ -60,7 +60,7 @@ impl Platform {
     /// that the process type has at this path already is given the new size. Before the app's first push, the process type need not exist.
     ///
     /// An app's first volume changes the default strategy to `one-down-one-up`, if its process type has at most one job, and no other
-    /// type with a port has exactly one.
+    /// type with a port has exactly one. If the app has that strategy already, a process type with several jobs is refused.
     pub async fn add_volume(&self, app: &str, wanted: Volume) -> Result<Volume> {
         let app = self.app_for(Role::Developer, app).await?;
         if app.is_system() {
@@ -71,6 +71,9 @@ impl Platform {
         }
         let (release, formation) = self.current_formation(&app, &wanted.job_type).await?;
         let before = self.store.volumes_of(app.first_name()).await?;
+        if !before.iter().any(|it| is_at(it, &wanted)) {
+            self.check_one_job(&app, &wanted).await?;
+        }
         let strategy = safe_strategy(&app, &release, &formation, &wanted.job_type, &before);
         self.make_volume(&app, &release, &formation, wanted, strategy)
             .await
@@ -78,8 +81,7 @@ impl Platform {
 
     /// Refuses more than one job of `process` on a volume that the app's strategy keeps for one job at a time.
     pub(super) async fn check_second_job(&self, app: &App, process: &str) -> Result<()> {
-        let may_grow = app.autoscale.get(process).is_some_and(|it| it.max > 1);
-        if app.strategy != ONE_DOWN_ONE_UP || app.is_system() || may_grow {
+        if app.strategy != ONE_DOWN_ONE_UP || app.is_system() || may_grow(app, process) {
             return Ok(());
         }
         let volumes = self.store.volumes_of(app.first_name()).await?;
@@ -88,6 +90,17 @@ impl Platform {
             Some(volume) => Err(several_jobs(app, volume)),
             None => Ok(()),
         }
+    }
+
+    /// Refuses to give a volume to several jobs if the app's strategy keeps it for one job at a time.
+    async fn check_one_job(&self, app: &App, volume: &Volume) -> Result<()> {
+        let process = &volume.job_type;
+        if app.strategy == ONE_DOWN_ONE_UP
+            && (may_grow(app, process) || self.total_jobs(app, process).await? > 1)
+        {
+            return Err(several_jobs(app, volume));
+        }
+        Ok(())
     }
 
     /// How many jobs of `process` all releases of an app have together.
@@ -151,8 +164,7 @@ impl Platform {
         }
         let present = self.store.volumes_of(app.first_name()).await?;
         let is_it = |volume: &&Volume| {
-            volume.decommissioned_at.is_none()
-                && (&volume.path, &volume.job_type) == (&wanted.path, &wanted.job_type)
+            is_at(volume, &wanted)
                 && (wanted.host_id.is_empty() || wanted.host_id == volume.host_id)
         };
         if let Some(same) = present.iter().find(is_it) {
@@ -280,15 +292,7 @@ impl Platform {
                 )));
             }
         }
-        let may_grow = app
-            .autoscale
-            .get(&volume.job_type)
-            .is_some_and(|it| it.max > 1);
-        if app.strategy == ONE_DOWN_ONE_UP
-            && (may_grow || self.total_jobs(&app, &volume.job_type).await? > 1)
-        {
-            return Err(several_jobs(&app, &volume));
-        }
+        self.check_one_job(&app, &volume).await?;
         self.set_removed(&app, &volume, None).await
     }
 
@@ -501,8 +505,18 @@ fn safe_strategy(
     let mut others = release.processes.iter().filter(|it| it.0 != process);
     let pauses_server =
         others.any(|(name, it)| count(name) == 1 && (name == "web" || !it.ports.is_empty()));
-    let may_grow = app.autoscale.get(process).is_some_and(|it| it.max > 1);
-    (count(process) <= 1 && !may_grow && !pauses_server).then_some(ONE_DOWN_ONE_UP)
+    (count(process) <= 1 && !may_grow(app, process) && !pauses_server).then_some(ONE_DOWN_ONE_UP)
+}
+
+/// May the autoscaler give `process` more than one job?
+fn may_grow(app: &App, process: &str) -> bool {
+    app.autoscale.get(process).is_some_and(|it| it.max > 1)
+}
+
+/// Is `volume` in use, at the path and in the process type of `wanted`?
+fn is_at(volume: &Volume, wanted: &Volume) -> bool {
+    volume.decommissioned_at.is_none()
+        && (&volume.path, &volume.job_type) == (&wanted.path, &wanted.job_type)
 }
 
 /// The host for the volumes of a group: the one that is wanted, or else the one with the most room but `present`.

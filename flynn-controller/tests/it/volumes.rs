@@ -242,6 +242,25 @@ async fn the_first_jobs_of_an_app_have_the_volumes_that_were_added_before_its_pu
 }
 
 #[tokio::test]
+async fn no_volume_is_added_under_several_jobs_if_the_strategy_keeps_it_for_one() {
+    let mut world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let (user, platform) = (world.user().await, &world.platform);
+    let app = platform.create_app(App::named("blog")).await.unwrap();
+    let release = platform.create_release(release_of(&app, "ok")).await;
+    let release = release.unwrap();
+    platform.set_release("blog", &release.id).await.unwrap();
+    user.says("-a blog scale web=2").await;
+    user.says("-a blog volume add web /uploads").await;
+    user.says("-a blog deployment strategy one-down-one-up")
+        .await;
+    let told = user.is_told("-a blog volume add web /data").await;
+    assert!(told.contains("several jobs of web"), "{told}");
+    // A volume that is there can still get another size.
+    user.says("-a blog volume add web /uploads 2G").await;
+}
+
+#[tokio::test]
 async fn no_volume_is_added_during_the_first_deployment() {
     // Without a controller, the deployment does not end.
     let world = World::with_hosts(1).await;

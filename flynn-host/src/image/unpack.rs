@@ -389,7 +389,7 @@ impl<'a> Unpacker<'a> {
                     owner.give(&path, 0, 0)?;
                     // This directory hides the one in the lower layer, so it takes that one's owner and mode.
                     let inside = path.strip_prefix(self.root).unwrap_or(&path);
-                    if let Some((_, meta)) = self.below(inside) {
+                    if let Some((_, meta)) = self.below(inside).filter(|it| it.1.is_dir()) {
                         lchown(&path, Some(meta.uid()), Some(meta.gid()))?;
                         fs::set_permissions(&path, meta.permissions())?;
                     }

@@ -408,6 +408,9 @@ async fn join(
                 data_dir.display()
             )
         })?;
+        note(
+            "This machine has joined before. Its settings stay as they are, whatever options you gave now.",
+        );
         say_is_set_up(data_dir, &known);
         return Ok(());
     }
@@ -427,7 +430,10 @@ async fn join(
     let joined = identity::ask(via, &id, token, addr, inherits_network, system, data_dir).await;
     let (certificate, cell, password) = joined.context("this host could not join")?;
     let settings = host.settings(id, addr, cell);
-    settings.create(data_dir, &certificate, None, password.as_ref())?;
+    if let Err(error) = settings.create(data_dir, &certificate, None, password.as_ref()) {
+        // The cell has admitted the host, and refuses its name to another token.
+        anyhow::bail!("{error:#}. Then join again with the same token");
+    }
     say_is_set_up(data_dir, &settings);
     Ok(())
 }

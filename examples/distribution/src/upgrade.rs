@@ -101,15 +101,16 @@ async fn upgrade(
         return Ok(());
     }
     let hosts = operator.hosts().await?;
-    let behind: Vec<&str> = hosts
+    // Releases have no order: the operator may have forgotten to install the new one here.
+    let others: Vec<String> = hosts
         .iter()
         .filter(|host| host.release != RELEASE && host.state != "lost")
-        .map(|host| host.id.as_str())
+        .map(|host| format!("{} runs {}", host.id, host.release))
         .collect();
-    if !behind.is_empty() {
+    if !others.is_empty() {
         note(&format!(
-            "Host {own} runs {RELEASE}. Next, install it on {} and type `flynn-host upgrade` there.",
-            behind.join(", ")
+            "Host {own} runs {RELEASE}, but {}. Install the new release on the next host that lacks it, and type `flynn-host upgrade` there.",
+            others.join(", ")
         ));
         return Ok(());
     }

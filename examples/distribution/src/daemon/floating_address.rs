@@ -90,7 +90,8 @@ impl Floating {
                 }
                 Err(error) => {
                     warn(error);
-                    sleep(Duration::from_secs(60)).await;
+                    let corrected = routers.wait_for(|it| it.floating_addr != Some(addr));
+                    let _ = timeout(Duration::from_secs(60), corrected).await;
                 }
             }
             // Random, so that two candidates that split the votes do not do so again.

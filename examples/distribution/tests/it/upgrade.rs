@@ -60,7 +60,7 @@ fn hosts_are_upgraded_one_after_the_other_and_no_request_fails() -> Result<()> {
         same(&users, &jobs(&cluster, &["hello"])?)?;
         match host {
             0 => {
-                says(&said, &["install it on host2, host3"])?;
+                says(&said, &["but host2 runs ", ", host3 runs "])?;
                 // Both releases have a part in this.
                 cluster.flynn(&["-a", "hello", "env", "set", "GREETING=mixed"])?;
                 eventually("the variable to reach the app", || {
@@ -69,7 +69,7 @@ fn hosts_are_upgraded_one_after_the_other_and_no_request_fails() -> Result<()> {
                 push(&cluster, "two")?;
                 users = jobs(&cluster, &["hello"])?;
             }
-            1 => says(&said, &["install it on host3"])?,
+            1 => says(&said, &["but host3 runs "])?,
             _ => says(
                 &said,
                 &["The app router runs", "All hosts and the platform run"],

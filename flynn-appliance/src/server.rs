@@ -407,9 +407,10 @@ pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
     fs::File::open(path.with_file_name("."))?.sync_all()
 }
 
-/// Is there such a file? If the disk does not say, it counts as there, so that no new data replace it.
+/// Is there such a file? It counts as there if the disk does not say, or if it is a link to a disk that is not mounted. Then no new
+/// data replace it.
 pub(crate) fn may_exist(path: &Path) -> bool {
-    path.try_exists().unwrap_or(true)
+    !matches!(path.symlink_metadata(), Err(error) if error.kind() == io::ErrorKind::NotFound)
 }
 
 /// Removes a file or directory, if it is there. A power cut does not bring it back.
@@ -521,6 +522,15 @@ mod tests {
         Runner { user: None }.write(&path, "text").unwrap();
         assert_eq!(fs::read_to_string(path).unwrap(), "text");
         assert!(!other.exists());
+    }
+
+    #[test]
+    fn data_behind_a_link_to_a_missing_disk_may_exist() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path().join("data");
+        assert!(!may_exist(&data));
+        std::os::unix::fs::symlink("unmounted", &data).unwrap();
+        assert!(may_exist(&data));
     }
 
     #[test]

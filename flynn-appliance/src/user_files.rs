@@ -1,7 +1,7 @@
 //! Root's access to files in directories that belong to a database's user.
 //!
 //! That user can replace each file and directory there with a link or a pipe, at any moment. So a user's link is followed only to a
-//! directory of the same user, and never to a file.
+//! directory that the user owns, and never to a file. Root's links are trusted, with all that their targets pass through.
 
 use std::{
     ffi::OsStr,
@@ -64,9 +64,9 @@ fn follow(dir: &File, name: &OsStr) -> io::Result<File> {
     }
     let target = readlinkat(&link, "", Vec::new())?;
     let target = File::from(openat(dir, &*target, DIRECTORY, Mode::empty())?);
-    if ![0, geteuid().as_raw(), target.metadata()?.uid()].contains(&found.uid()) {
+    if geteuid().is_root() && ![0, target.metadata()?.uid()].contains(&found.uid()) {
         return Err(io::Error::other(format!(
-            "{} in this path is a link whose owner does not own its target: remove the link, or if you made it, give it to root with `chown -h root`",
+            "the part `{}` of this path is a link whose owner does not own its target: remove the link, or if you made it, type `chown -h root LINK`",
             name.display()
         )));
     }
@@ -106,7 +106,7 @@ pub(crate) fn create_dir_all(dir: &Path) -> io::Result<()> {
     missing.try_for_each(|it| fs::create_dir_all(pin(it)?))
 }
 
-/// Without `O_DIRECTORY`, Linux would not mount a disk that is mounted on demand.
+/// Opens a directory without reading it. Without `O_DIRECTORY`, Linux would not mount a disk that is mounted on demand.
 const DIRECTORY: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 #[cfg(test)]

@@ -71,7 +71,6 @@ impl Postgres {
     /// Stores the finished files of the log. Copies have them, too, and store those that the primary has missed.
     pub(super) async fn store_finished(&self, archive: &Archive, is_primary: bool) -> Result<()> {
         let spool = self.settings.dir.join(SPOOL);
-        let failed = |source| file(&spool, source);
         let names = waiting(&spool)?;
         let is_due = |name: &String| {
             let written = spool.join(name).metadata().and_then(|it| it.modified());
@@ -89,6 +88,7 @@ impl Postgres {
         let forks = [Some(&own), (is_forked && is_primary).then_some(&last)];
         for name in names.iter().filter(|name| is_forked || is_due(name)) {
             let path = spool.join(name);
+            let failed = |source| file(&path, source);
             for fork in forks.iter().flatten() {
                 let stored = format!("log/{system}{fork}/{name}");
                 if !archive.has(&stored).await? {

@@ -432,7 +432,7 @@ async fn join(
     let settings = host.settings(id, addr, cell);
     if let Err(error) = settings.create(data_dir, &certificate, None, password.as_ref()) {
         // The cell has admitted the host, and refuses its name to another token.
-        anyhow::bail!("{error:#}. Then join again with the same token");
+        anyhow::bail!("{error:#}. Mend that, and join again with the same token");
     }
     say_is_set_up(data_dir, &settings);
     Ok(())

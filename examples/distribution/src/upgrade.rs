@@ -101,7 +101,7 @@ async fn upgrade(
         return Ok(());
     }
     let hosts = operator.hosts().await?;
-    // Releases have no order: the operator may have forgotten to install the new one here.
+    // This host may be the one that lacks the new release, and names of releases cannot be compared.
     let others: Vec<String> = hosts
         .iter()
         .filter(|host| host.release != RELEASE && host.state != "lost")
@@ -109,7 +109,7 @@ async fn upgrade(
         .collect();
     if !others.is_empty() {
         note(&format!(
-            "Host {own} runs {RELEASE}, but {}. Install the new release on the next host that lacks it, and type `flynn-host upgrade` there.",
+            "Host {own} runs {RELEASE}, but {}. Install the new release on a host that lacks it, and type `flynn-host upgrade` there.",
             others.join(", ")
         ));
         return Ok(());

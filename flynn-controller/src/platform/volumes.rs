@@ -60,7 +60,8 @@ impl Platform {
     /// that the process type has at this path already is given the new size. Before the app's first push, the process type need not exist.
     ///
     /// An app's first volume changes the default strategy to `one-down-one-up`, if its process type has at most one job, and no other
-    /// type with a port has exactly one. If the app has that strategy already, a process type with several jobs is refused.
+    /// type with a port has exactly one. If the app has that strategy already, a process type that has several jobs or is
+    /// autoscaled gets no new volume.
     pub async fn add_volume(&self, app: &str, wanted: Volume) -> Result<Volume> {
         let app = self.app_for(Role::Developer, app).await?;
         if app.is_system() {

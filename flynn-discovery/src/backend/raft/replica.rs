@@ -75,7 +75,7 @@ impl Replica {
         shell: &mut impl Shell,
         now: Instant,
     ) -> Result<Self, Failure> {
-        // A member that has never heard from another has promised nothing, so it may still found a cluster.
+        // A member without a term and without entries has promised nothing, so it may still found a cluster.
         let is_unused = recovered.hard_state.term == 0
             && recovered.applied.index == 0
             && recovered.entries.is_empty();

@@ -257,7 +257,7 @@ fn with_remedy(error: anyhow::Error) -> anyhow::Error {
         .any(flynn_discovery::Error::is_transient);
     match is_unavailable {
         true => anyhow!(
-            "{error:#}. Start all hosts. Only if this cluster has never run, or all its hosts were lost, start one of them with --found"
+            "{error:#}. Start all hosts. Only if this cluster has never run, or all its hosts were lost, restart one of them with --found"
         ),
         false => error,
     }

@@ -30,8 +30,8 @@ use futures::{
     stream::{BoxStream, FuturesUnordered},
 };
 use tokio::{
-    sync::OnceCell,
-    time::{Instant, sleep, sleep_until},
+    sync::{Notify, OnceCell},
+    time::{Instant, sleep, sleep_until, timeout},
 };
 
 use self::{fault::Fault, history::History, watch::Watch, window::WideWindow};
@@ -46,6 +46,7 @@ use crate::{Backoff, Error, Result, mutex::Mutex};
 /// Prefer a release since spring 2024. In older ones a leader whose disk hangs gets leases wrong (etcd's issue 15247).
 ///
 /// Requests go to the member that answered last. While it is silent, reads and renewals also go to the next one.
+/// Watches leave a member that answers no read for three seconds.
 ///
 /// A watch that nobody reads holds up to 2 MiB. About 500 of those stop all requests to their member.
 ///
@@ -92,7 +93,9 @@ impl EtcdBackend {
         let member = |server| Member {
             url: format!("{scheme}://{server}"),
             client: OnceCell::new(),
-            next_login: Mutex::new(Instant::now()),
+            logins: Throttle::new(LOGIN_INTERVAL),
+            probes: Throttle::new(PROBE_INTERVAL),
+            stalled: Notify::new(),
         };
         let etcd = Etcd {
             members: servers.iter().map(member).collect(),
@@ -246,8 +249,11 @@ struct Member {
     url: String,
     /// Set when it has logged in.
     client: OnceCell<Client>,
-    /// Silence leads to no new login before this time.
-    next_login: Mutex<Instant>,
+    /// The logins that follow silence.
+    logins: Throttle,
+    /// The reads by which all its watches find out whether it is stalled.
+    probes: Throttle,
+    stalled: Notify,
 }
 
 impl Member {
@@ -256,19 +262,32 @@ impl Member {
     /// A token holds a Raft index. After a restore of older data, etcd does not refuse the token: it waits for that index.
     async fn log_in_after_silence<T>(&self, client: &Client) -> T {
         sleep(SILENCE).await;
-        if self.may_log_in(Instant::now())
+        if self.logins.allows(Instant::now())
             && let Err(error) = client.refresh_token().await
         {
             tracing::debug!(%error, "a new login failed");
         }
         pending().await
     }
+}
 
-    fn may_log_in(&self, now: Instant) -> bool {
-        let mut next_login = self.next_login.lock();
-        let is_due = now >= *next_login;
+/// Allows something at most once in an interval.
+struct Throttle {
+    interval: Duration,
+    next: Mutex<Instant>,
+}
+
+impl Throttle {
+    fn new(interval: Duration) -> Self {
+        let next = Mutex::new(Instant::now());
+        Self { interval, next }
+    }
+
+    fn allows(&self, now: Instant) -> bool {
+        let mut next = self.next.lock();
+        let is_due = now >= *next;
         if is_due {
-            *next_login = now + LOGIN_INTERVAL;
+            *next = now + self.interval;
         }
         is_due
     }
@@ -292,6 +311,15 @@ impl Etcd {
         kind: Kind,
         send: impl Fn(Client) -> BoxFuture<'static, Result<T, etcd_client::Error>> + Sync,
     ) -> Result<T, Fault> {
+        Ok(self.request_with_member(kind, send).await?.1)
+    }
+
+    /// The same, and returns which member has answered.
+    async fn request_with_member<T>(
+        &self,
+        kind: Kind,
+        send: impl Fn(Client) -> BoxFuture<'static, Result<T, etcd_client::Error>> + Sync,
+    ) -> Result<(usize, T), Fault> {
         if self.history.is_lost() {
             return Err(Fault::Lost);
         }
@@ -316,7 +344,7 @@ impl Etcd {
                 Some((member, answer)) = attempts.next() => match answer {
                     Ok(answer) => {
                         self.answering.store(member, Relaxed);
-                        return Ok(answer);
+                        return Ok((member, answer));
                     }
                     Err(fault @ (Fault::NotDone(_) | Fault::InDoubt(_))) => {
                         let after = (member + 1) % count;
@@ -366,6 +394,37 @@ impl Etcd {
                 Err(Fault::NotDone(error.to_string()))
             }
             answer => answer.map_err(Fault::of),
+        }
+    }
+
+    /// Returns when `member` does not answer a read in time, if there are other members.
+    ///
+    /// A member whose disk hangs still answers pings and believes in its leader, but tells its watches nothing.
+    async fn until_stalled(&self, member: usize, prefix: &Prefix) {
+        if self.members.len() == 1 {
+            return pending().await;
+        }
+        let Member {
+            probes, stalled, ..
+        } = &self.members[member];
+        let read = |mut client: Client| {
+            let (key, options) = (range(prefix, None).0, GetOptions::new().with_count_only());
+            async move { client.get(key, Some(options)).await }.boxed()
+        };
+        let probing = async {
+            loop {
+                sleep(PROBE_INTERVAL).await;
+                if probes.allows(Instant::now())
+                    && timeout(STALL, self.attempt(member, &read)).await.is_err()
+                {
+                    stalled.notify_waiters();
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = stalled.notified() => {}
+            () = probing => {}
         }
     }
 
@@ -602,6 +661,12 @@ const SILENCE: Duration = Duration::from_millis(1500);
 
 /// The least time between two such logins at one member. Each costs etcd a bcrypt hash.
 const LOGIN_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How long a watch may be silent before its member is probed, and the least time between two probes.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long a probe may take. After that, the member's watches go to one that answers.
+const STALL: Duration = Duration::from_secs(3);
 
 /// A connection whose server is silent for so long is given up.
 const KEEP_ALIVE: Duration = Duration::from_secs(3);

@@ -2,6 +2,7 @@
 
 use std::{
     path::Path,
+    process::Stdio,
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering},
@@ -18,8 +19,13 @@ use flynn_discovery::{
     },
     conformance::{Harness, Skip},
 };
-use futures::StreamExt;
-use tokio::sync::OnceCell;
+use futures::{StreamExt, future::join_all};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    process::Command,
+    sync::OnceCell,
+    time::timeout,
+};
 
 use crate::server::{Server, own_loopback};
 
@@ -174,7 +180,7 @@ async fn no_client_hangs_or_takes_the_older_data_after_etcd_has_lost_changes() {
     // The other client has read nothing, but its token is newer. As a registration does, give up before the backend's own timeout.
     let ttl = Duration::from_secs(3);
     for _ in 0..3 {
-        if let Ok(granted) = tokio::time::timeout(ttl, backend.grant(ttl)).await {
+        if let Ok(granted) = timeout(ttl, backend.grant(ttl)).await {
             granted.unwrap();
             return;
         }
@@ -231,10 +237,61 @@ async fn a_silent_member_delays_no_renewal_beyond_its_lease() {
     let (backend, key) = (backend.unwrap(), Key::parse("key").unwrap());
     let lease = backend.grant(Duration::from_secs(60)).await.unwrap().id;
     for _ in 0..20 {
-        let renewed = tokio::time::timeout(Duration::from_secs(3), backend.keep_alive(lease));
+        let renewed = timeout(Duration::from_secs(3), backend.keep_alive(lease));
         renewed.await.unwrap().unwrap();
         backend.put(&key, "1".into(), Condition::Any).await.unwrap();
     }
+}
+
+/// Such a member answers pings, and keeps its watches open.
+#[tokio::test]
+async fn a_watch_leaves_a_member_whose_disk_hangs() {
+    // The script freezes the disk after a line of input, and thaws it at the end of the input.
+    const DISK: &str = "cd $0; truncate -s 1G image; mkfs.ext4 -q image; mkdir data; mount -o loop image data || exit
+        echo; read _ && fsfreeze -f data && echo && read _; fsfreeze -u data; umount -l data";
+    let hosts = [(); 3].map(|()| own_loopback());
+    let peers = hosts.each_ref().map(String::as_str);
+    let addrs = peers.map(|host| format!("{host}:2379"));
+    let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let start = |i: usize| {
+        let dir = dirs[i].path();
+        Server::start(dir, "etcd", &arguments(&peers, i, peers[i], dir)).unwrap()
+    };
+    // Declared before the disk: a server cannot end while its disk is frozen.
+    let mut servers = Vec::new();
+    let mut sh = Command::new("sh");
+    sh.args(["-c", DISK]).arg(dirs[0].path());
+    sh.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut disk = sh.spawn().unwrap();
+    let (mut orders, mut done) = (disk.stdin.take().unwrap(), disk.stdout.take().unwrap());
+    if done.read_u8().await.is_err() || Etcd(1).fresh().await.is_err() {
+        return eprintln!("skipped: this test needs etcd, root and loop devices");
+    }
+    // The first member starts last, so it does not lead.
+    servers.extend([start(1), start(2)]);
+    let writer = connect(&addrs[1..], StoreOptions::default()).await;
+    servers.push(start(0));
+    connect(&addrs[..1], StoreOptions::default()).await;
+    let backend = connect(&addrs, StoreOptions::default()).await;
+    let key = Key::parse("key").unwrap();
+    let mut watches = [(); 2].map(|()| backend.watch(&Prefix::root()));
+    join_all(watches.iter_mut().map(StreamExt::next)).await;
+    let mut tell_change = async || {
+        let put = writer.put(&key, "1".into(), Condition::Any).await.unwrap();
+        let told = join_all(watches.iter_mut().map(StreamExt::next));
+        for event in timeout(Duration::from_secs(60), told).await.unwrap() {
+            let event = event.unwrap().unwrap();
+            assert!(matches!(event, WatchEvent::Changes { revision, .. } if revision == put));
+        }
+    };
+    tell_change().await;
+    orders.write_u8(b'\n').await.unwrap();
+    done.read_u8().await.unwrap();
+    // The member may tell of the first change before it writes to its disk.
+    tell_change().await;
+    tell_change().await;
+    drop(orders);
+    disk.wait().await.unwrap();
 }
 
 /// All calls to a member share one HTTP/2 connection, and unread messages count against its window.
@@ -271,7 +328,7 @@ async fn watches_that_nobody_reads_stop_no_request() {
             }
         }
     };
-    let caught_up = tokio::time::timeout(Duration::from_secs(60), catching_up).await;
+    let caught_up = timeout(Duration::from_secs(60), catching_up).await;
     caught_up.expect("the watch tells the last change");
 }
 
@@ -328,7 +385,7 @@ async fn a_counter_is_exact_while_a_member_is_killed() {
     let (mut last, mut told) = (Revision(0), 0);
     let mut heard = 0;
     while heard < WRITERS * ROUNDS {
-        let event = tokio::time::timeout(Duration::from_secs(60), watch.next()).await;
+        let event = timeout(Duration::from_secs(60), watch.next()).await;
         let (entries, revision) = match event.unwrap().unwrap().unwrap() {
             WatchEvent::Reset {
                 entries, revision, ..
@@ -425,6 +482,6 @@ async fn a_client_gives_up_a_tls_handshake_that_gets_no_answer() {
         let _alive = (connection, start());
         read().await;
     };
-    let ended = tokio::time::timeout(Duration::from_secs(60), steps).await;
+    let ended = timeout(Duration::from_secs(60), steps).await;
     ended.expect("the client connects again");
 }

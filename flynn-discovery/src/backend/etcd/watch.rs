@@ -28,6 +28,7 @@ enum Stage {
     Listing(Revision, Key),
     Following {
         told: Revision,
+        member: usize,
         stream: Box<WatchStream>,
         waiting: VecDeque<WatchEvent>,
     },
@@ -96,6 +97,7 @@ impl Watch {
             }
             Stage::Following {
                 told,
+                member,
                 stream,
                 waiting,
             } => {
@@ -103,8 +105,10 @@ impl Watch {
                     return Ok(Some(event));
                 }
                 let message = tokio::select! {
-                    message = stream.message() => message,
+                    biased;
                     () = self.etcd.history.lost() => return Err(Fault::Lost.certain()),
+                    message = stream.message() => message,
+                    () = self.etcd.until_stalled(*member, &self.prefix) => Ok(None),
                 };
                 match message {
                     Ok(Some(answer)) if answer.canceled() => {
@@ -173,9 +177,9 @@ impl Watch {
         let options = WatchOptions::new()
             .with_range(end)
             .with_start_revision(after.next().0.cast_signed());
-        let stream = self
+        let (member, stream) = self
             .etcd
-            .request(Kind::Repeatable, |client| {
+            .request_with_member(Kind::Repeatable, |client| {
                 let (first, options) = (first.clone(), options.clone());
                 let client = client.watch_client();
                 let mut client = client.max_decoding_message_size(MOST_BYTES);
@@ -185,6 +189,7 @@ impl Watch {
             .map_err(Fault::certain)?;
         self.stage = Stage::Following {
             told: after,
+            member,
             stream: Box::new(stream),
             waiting: VecDeque::new(),
         };

@@ -26,7 +26,7 @@ use crate::{
     proxy::{Proxy, http},
     service::CookieKey,
     store::RouteStore,
-    tls::{self, Certificates},
+    tls::{Acceptor, Certificates},
 };
 
 /// Passes requests and connections on to the instances of services.
@@ -46,6 +46,7 @@ pub struct Builder {
     tcp: Option<PortAddrs>,
     cookie_key: CookieKey,
     https: Option<Https>,
+    http1_hosts: Vec<Domain>,
     filters: Vec<Arc<dyn HttpFilter>>,
     trusted: Vec<Network>,
     has_proxy_protocol: bool,
@@ -83,6 +84,7 @@ impl Router {
             tcp: None,
             cookie_key: CookieKey::new([0; 32]),
             https: None,
+            http1_hosts: Vec::new(),
             filters: Vec::new(),
             trusted: Vec::new(),
             has_proxy_protocol: false,
@@ -115,8 +117,9 @@ impl Router {
         let Self { mut parts, proxy } = self;
         let mut listeners: Vec<_> = listeners.into_iter().map(|plain| (plain, None)).collect();
         if let Some(https) = &mut parts.https {
-            let tls = tls::acceptor(Arc::clone(&https.certificates));
-            let with_tls = |listener| (listener, Some(tls.clone()));
+            let certificates = Arc::clone(&https.certificates);
+            let tls = Arc::new(Acceptor::new(certificates, parts.http1_hosts.clone()));
+            let with_tls = |listener| (listener, Some(Arc::clone(&tls)));
             listeners.extend(https.listeners.drain(..).map(with_tls));
         }
         // If that fails, so will accepting.
@@ -204,6 +207,13 @@ impl Builder {
             listeners,
             certificates,
         });
+        self
+    }
+
+    /// Does not offer HTTP/2 to clients that ask for exactly this host. Default: all clients of HTTPS are offered it.
+    #[must_use]
+    pub fn without_http2_for(mut self, host: Domain) -> Self {
+        self.http1_hosts.push(host);
         self
     }
 

@@ -10,11 +10,11 @@ use parking_lot::Mutex;
 use rustls::{
     ServerConfig,
     crypto::{CryptoProvider, aws_lc_rs},
-    server::{ClientHello, ResolvesServerCert},
+    server::{self, ClientHello, ResolvesServerCert},
     sign::CertifiedKey,
 };
 use tokio::net::TcpStream;
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::LazyConfigAcceptor;
 
 use crate::{
     Domain, certificate::is_valid_for, challenges::Challenges, stream::Stream, table::RouteTable,
@@ -70,28 +70,50 @@ impl ResolvesServerCert for Certificates {
 /// The ALPN protocol of ACME challenges (RFC 8737).
 const ACME_TLS: &[u8] = b"acme-tls/1";
 
-/// An acceptor for TLS 1.2 and 1.3.
-pub(crate) fn acceptor(certificates: Arc<Certificates>) -> TlsAcceptor {
-    let config = ServerConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()
-        .expect("the provider has the suites of both versions");
-    let mut config = config
-        .with_no_client_auth()
-        .with_cert_resolver(certificates);
-    let protocols = [b"h2".as_slice(), b"http/1.1", b"http/1.0", ACME_TLS];
-    config.alpn_protocols = protocols.map(<[u8]>::to_vec).into();
-    // Without session tickets, returning clients need a full handshake: slower, but correct.
-    if let Ok(tickets) = aws_lc_rs::Ticketer::new() {
-        config.ticketer = tickets;
+/// Accepts TLS 1.2 and 1.3.
+#[derive(Debug)]
+pub(crate) struct Acceptor {
+    usual: Arc<ServerConfig>,
+    without_http2: Arc<ServerConfig>,
+    http1_hosts: Vec<Domain>,
+}
+
+impl Acceptor {
+    /// Clients that name one of `http1_hosts` are not offered HTTP/2.
+    pub(crate) fn new(certificates: Arc<Certificates>, http1_hosts: Vec<Domain>) -> Self {
+        let config = ServerConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .expect("the provider has the suites of both versions");
+        let mut config = config
+            .with_no_client_auth()
+            .with_cert_resolver(certificates);
+        let protocols = [b"http/1.1".as_slice(), b"http/1.0", ACME_TLS];
+        config.alpn_protocols = protocols.map(<[u8]>::to_vec).into();
+        // Without session tickets, returning clients need a full handshake: slower, but correct.
+        if let Ok(tickets) = aws_lc_rs::Ticketer::new() {
+            config.ticketer = tickets;
+        }
+        let without_http2 = Arc::new(config.clone());
+        config.alpn_protocols.insert(0, b"h2".to_vec());
+        Self {
+            usual: Arc::new(config),
+            without_http2,
+            http1_hosts,
+        }
     }
-    TlsAcceptor::from(Arc::new(config))
+
+    /// Runs the TLS handshake.
+    pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<Stream> {
+        let begun = LazyConfigAcceptor::new(server::Acceptor::default(), stream).await?;
+        let is_named = |host: &Domain| begun.client_hello().server_name() == Some(host.as_str());
+        let config = match self.http1_hosts.iter().any(is_named) {
+            true => &self.without_http2,
+            false => &self.usual,
+        };
+        let stream = begun.into_stream(Arc::clone(config)).await?;
+        Ok(Stream::Tls(Box::new(Mutex::new(stream))))
+    }
 }
 
 /// A TLS connection. Both directions are polled by one task, so the lock is never contended.
 pub(crate) type TlsStream = Mutex<tokio_rustls::server::TlsStream<TcpStream>>;
-
-/// Runs the TLS handshake.
-pub(crate) async fn accept(acceptor: &TlsAcceptor, stream: TcpStream) -> io::Result<Stream> {
-    let stream = acceptor.accept(stream).await?;
-    Ok(Stream::Tls(Box::new(Mutex::new(stream))))
-}

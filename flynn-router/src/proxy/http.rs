@@ -3,19 +3,18 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use tokio::{net::TcpStream, time::timeout};
-use tokio_rustls::TlsAcceptor;
 
 use super::{
     Proxy, http1, http2,
     origin::{Origin, is_in},
     preamble, tcp,
 };
-use crate::{stream::Stream, tls};
+use crate::{stream::Stream, tls::Acceptor};
 
 /// Serves a client until it leaves or the router stops. With an `acceptor`, the client must use TLS.
 pub(crate) async fn serve(
     proxy: Arc<Proxy>,
-    acceptor: Option<TlsAcceptor>,
+    acceptor: Option<Arc<Acceptor>>,
     mut stream: TcpStream,
     mut peer: SocketAddr,
     mut local: SocketAddr,
@@ -65,7 +64,7 @@ pub(crate) async fn serve(
     let stream = match &acceptor {
         None => Stream::Tcp(stream),
         Some(acceptor) => {
-            let accepting = timeout(proxy.limits.head_timeout, tls::accept(acceptor, stream));
+            let accepting = timeout(proxy.limits.head_timeout, acceptor.accept(stream));
             match accepting.await {
                 Ok(Ok(stream)) => stream,
                 Ok(Err(error)) => {

@@ -218,6 +218,26 @@ async fn an_encrypted_connection_ends_with_word_of_it() {
     assert!(answer.ends_with(b"\r\n\r\nhello"));
 }
 
+#[tokio::test]
+async fn http2_is_not_offered_for_a_host_that_is_named() {
+    let ca = Authority::new();
+    let certificate = ca.certify(&["own.test", "git.test"]);
+    let route = http("own.test", "www").with_certificate(certificate);
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let addr = listener.local_addr().unwrap();
+    let [own, git] = ["own.test", "git.test"].map(|it| Domain::parse(it).unwrap());
+    let scene = Scene::new().route(route).await;
+    let stage = scene.start_with(|it| it.with_https(vec![listener], own).without_http2_for(git));
+    let _stage = stage.await;
+    for (host, expected) in [("own.test", "h2"), ("git.test", "http/1.1")] {
+        let stream = connect(&ca, addr, host, &[b"h2", b"http/1.1"]).await;
+        assert_eq!(
+            stream.get_ref().1.alpn_protocol(),
+            Some(expected.as_bytes())
+        );
+    }
+}
+
 /// An encrypted connection to the router.
 pub(crate) async fn connect(
     ca: &Authority,

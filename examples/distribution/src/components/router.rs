@@ -53,8 +53,9 @@ pub async fn main() -> Result<()> {
         .filter(|it| !it.is_empty());
     let trusted: Result<Vec<Network>, _> = trusted.map(str::parse).collect();
     let trusted = trusted.context("TRUSTED_PROXIES lists networks")?;
+    let domain = job_env::variable("DOMAIN")?;
     // Routes without a certificate are served with the platform's.
-    let own_name = Domain::parse(format!("controller.{}", job_env::variable("DOMAIN")?))?;
+    let own_name = Domain::parse(format!("controller.{domain}"))?;
     let addrs = BTreeSet::from([job.host_addr, job.addr]);
     let listen = |port| {
         let listen = |addr: &IpAddr| {
@@ -100,6 +101,8 @@ pub async fn main() -> Result<()> {
         .with_acme(job.backend)
         .with_tcp_routes(job.host_addr, is_route_port)
         .with_https(encrypted, own_name)
+        // Debian 12's git garbles most large pushes in HTTP/2.
+        .without_http2_for(Domain::parse(format!("git.{domain}"))?)
         .with_access_log(io::stderr())?;
     if let Ok(zone) = env::var("HOST_ZONE") {
         router = router.with_zone(&zone);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use flynn_router::{Route, RouteStore as _, Rule};
 use flynn_sched::ClusterState;
 
-use super::{Platform, app_of};
+use super::{Platform, app_of, webhook_login::identity};
 use crate::{
     Error, Result,
     deploy::{DEFAULT_STRATEGY, DEFAULT_TIMEOUT, ONE_DOWN_ONE_UP, STRATEGIES},
@@ -201,17 +201,17 @@ impl Platform {
         Ok(self.hide_login(changed.await?))
     }
 
-    /// A webhook belongs to the account that changed it last, and ends with that account's role.
+    /// A webhook belongs to the account that last set its repository or its secret, and ends with that account's role.
+    /// Another branch or login leaves it with that account, which may still control the repository and knows the secret.
     fn note_webhook_owner(
         &self,
         before: &BTreeMap<String, String>,
         after: &mut BTreeMap<String, String>,
     ) {
         let keys = [App::WEBHOOK_OWNER, App::WEBHOOK_SET_AT];
-        let values = match (after.get(App::WEBHOOK), self.caller.token()) {
-            (same @ Some(_), _) if same == before.get(App::WEBHOOK) => {
-                keys.map(|key| before.get(key).cloned())
-            }
+        let [old, new] = [before, &*after].map(|it| it.get(App::WEBHOOK).map(|it| identity(it)));
+        let values = match (new, self.caller.token()) {
+            (same @ Some(_), _) if same == old => keys.map(|key| before.get(key).cloned()),
             (Some(_), Some((account, _))) => {
                 [Some(account.to_owned()), Some(Time::now().to_string())]
             }

@@ -59,6 +59,20 @@ fn take_login(webhook: &str) -> Option<(Value, Value)> {
     Some((json, url))
 }
 
+/// What tells a webhook from another one: all but its branch and its login.
+pub(super) fn identity(webhook: &str) -> Value {
+    let mut json = serde_json::from_str(webhook).unwrap_or_else(|_| Value::from(webhook));
+    if let Some(fields) = json.as_object_mut() {
+        fields.remove("branch");
+        if let Some(Value::String(url)) = fields.get_mut(REPOSITORY)
+            && let Some(hidden) = with_hidden_login(url)
+        {
+            *url = hidden.replacen(&format!("{HIDDEN}@"), "", 1);
+        }
+    }
+    json
+}
+
 /// A URL with `***` for its login; `None` if it has no login.
 pub(crate) fn with_hidden_login(url: &str) -> Option<String> {
     let (scheme, rest) = url.split_once("://")?;

@@ -405,6 +405,24 @@ async fn only_the_receiver_reads_the_login_of_a_webhook() {
 }
 
 #[tokio::test]
+async fn another_branch_does_not_take_a_webhook_over() {
+    let people = People::new().await;
+    let scene = Scene::new(&people).await;
+    let (developer, admin) = (scene.client(people.token("developer")), scene.client(KEY));
+    let owner_after = async |client: &Client, branch: &str, secret: &str| {
+        let url = format!("https://for-{branch}:token@forge.test/shop");
+        let webhook = serde_json::json!({ "repository": url, "branch": branch, "secret": secret });
+        let meta = [(App::WEBHOOK.to_owned(), webhook.to_string())].into();
+        let mut app = client.set_meta("crimson-shop", &meta).await.unwrap();
+        app.meta.remove(App::WEBHOOK_OWNER)
+    };
+    owner_after(&developer, "main", "first").await;
+    let owner = owner_after(&admin, "next", "first").await;
+    assert_eq!(owner.as_deref(), Some("the-developer"));
+    assert_eq!(owner_after(&admin, "next", "second").await, None);
+}
+
+#[tokio::test]
 async fn a_webhook_and_ssh_keys_end_with_their_owner() {
     let people = People::new().await;
     let scene = Scene::new(&people).await;

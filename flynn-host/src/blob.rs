@@ -179,15 +179,15 @@ pub struct ListOptions {
     pub prefix: String,
     /// Only names after this one.
     pub after: Option<BlobName>,
-    /// At most so many.
+    /// At most so many. A store may make shorter pages.
     pub limit: usize,
     /// Include tombstones. They are kept for a while, so that a replica that was down learns of deletes.
     pub deleted: bool,
 }
 
 impl ListOptions {
-    /// The largest page.
-    pub const MAX_LIMIT: usize = 1000;
+    /// The largest page. A bucket may have to read the whole directory for each page, so few pages are much faster.
+    pub const MAX_LIMIT: usize = 100_000;
 
     /// The first page of the names that begin with `prefix`.
     #[must_use]

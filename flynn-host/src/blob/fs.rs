@@ -380,7 +380,8 @@ impl BlobStore for FsBlobStore {
     }
 
     async fn list(&self, options: ListOptions) -> Result<Page> {
-        let limit = options.limit.clamp(1, ListOptions::MAX_LIMIT);
+        // Each blob's file is read, and the client of a slow disk must not time out.
+        let limit = options.limit.clamp(1, 1000);
         let mut page = Page::default();
         for name in self.names(&options.prefix).await? {
             if options.after.as_ref().is_some_and(|after| name <= *after) {

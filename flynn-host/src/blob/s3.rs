@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use futures::{StreamExt, TryStreamExt};
+use futures::{StreamExt, TryStreamExt, stream::BoxStream};
 use object_store::{
     ClientOptions, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig, aws::AmazonS3Builder,
     buffered::BufWriter, path::Path,
@@ -85,6 +85,11 @@ impl S3BlobStore {
             .with_access_key_id(access_key_id)
             .with_secret_access_key(secret_access_key);
         if let Some(endpoint) = endpoint {
+            // The client would panic at its first request.
+            if !endpoint.starts_with("https://") && !endpoint.starts_with("http://") {
+                let why = "it must begin with https:// or http://";
+                return Err(Error::invalid("the bucket's endpoint", why));
+            }
             builder = builder.with_endpoint(endpoint);
         }
         let bucket = builder.build();
@@ -121,7 +126,7 @@ impl S3BlobStore {
 
     /// Removes what an interrupted writer left, and expired tombstones.
     async fn tidy(&self) -> Result<()> {
-        let newest = self.newest_below(None).await?;
+        let newest = newest(self.bucket.list(None)).await?;
         let mut objects = self.bucket.list(None);
         while let Some(object) = objects.try_next().await.map_err(failed(&"list"))? {
             let Some(info) = parse(&object) else { continue };
@@ -133,19 +138,6 @@ impl S3BlobStore {
             }
         }
         Ok(())
-    }
-
-    async fn newest_below(&self, dir: Option<&Path>) -> Result<BTreeMap<BlobName, BlobInfo>> {
-        let mut newest: BTreeMap<BlobName, BlobInfo> = BTreeMap::new();
-        let mut objects = self.bucket.list(dir);
-        while let Some(object) = objects.try_next().await.map_err(failed(&"list"))? {
-            let Some(info) = parse(&object) else { continue };
-            match newest.get(&info.name) {
-                Some(known) if order(known) > order(&info) => {}
-                _ => drop(newest.insert(info.name.clone(), info)),
-            }
-        }
-        Ok(newest)
     }
 
     /// All versions of a blob that are there, the newest last.
@@ -285,7 +277,11 @@ impl BlobStore for S3BlobStore {
     async fn list(&self, options: ListOptions) -> Result<Page> {
         let dir = options.prefix.rsplit_once('/');
         let dir = dir.map(|(dir, _)| Path::from(dir));
-        let blobs = self.newest_below(dir.as_ref()).await?.into_values();
+        let objects = match offset(&options) {
+            Some(offset) => self.bucket.list_with_offset(dir.as_ref(), &offset),
+            None => self.bucket.list(dir.as_ref()),
+        };
+        let blobs = newest(objects).await?.into_values();
         let is_wanted = |blob: &BlobInfo| {
             blob.name.as_str().starts_with(&options.prefix)
                 && options
@@ -302,6 +298,30 @@ impl BlobStore for S3BlobStore {
             damaged: Vec::new(),
         })
     }
+}
+
+/// The newest version of each blob in a listing.
+async fn newest(
+    mut objects: BoxStream<'_, object_store::Result<ObjectMeta>>,
+) -> Result<BTreeMap<BlobName, BlobInfo>> {
+    let mut newest: BTreeMap<BlobName, BlobInfo> = BTreeMap::new();
+    while let Some(object) = objects.try_next().await.map_err(failed(&"list"))? {
+        let Some(info) = parse(&object) else { continue };
+        match newest.get(&info.name) {
+            Some(known) if order(known) > order(&info) => {}
+            _ => drop(newest.insert(info.name.clone(), info)),
+        }
+    }
+    Ok(newest)
+}
+
+/// The key after which the bucket may begin to list. `None` for a name with punctuation: servers sort those differently.
+fn offset(options: &ListOptions) -> Option<Path> {
+    let after = options.after.as_ref()?.as_str();
+    let dir = options.prefix.trim_end_matches(|it| it != '/');
+    let mut file = after.strip_prefix(dir)?.bytes();
+    file.all(|it| it.is_ascii_alphanumeric())
+        .then(|| after.into())
 }
 
 /// Of two versions made in the same millisecond, all choose the same one.

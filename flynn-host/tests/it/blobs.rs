@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use axum::{extract::RawQuery, routing::MethodRouter};
 use flynn_discovery::{
     Identity,
     http::{Keys, Secret, serve},
@@ -19,8 +20,8 @@ use flynn_discovery::{
 use flynn_host::{
     blob::{
         BlobName, BlobServer, BlobStore, Bucket, CapabilityKey, DeleteOptions, Digest, Error,
-        FsBlobStore, Grant, HttpBlobStore, PutOptions, Result, S3BlobStore, Version, body_of,
-        copy_newer,
+        FsBlobStore, Grant, HttpBlobStore, ListOptions, PutOptions, Result, S3BlobStore, Version,
+        body_of, copy_newer, list_all,
     },
     conformance::Skip,
 };
@@ -67,17 +68,7 @@ mod http {
 
 #[tokio::test]
 async fn a_bucket_without_bulk_delete_is_rid_of_old_versions() {
-    let object = |version: u8| {
-        format!(
-            "<Contents><Key>a/version={version},deleted</Key><Size>0</Size>\
-             <LastModified>2026-01-01T00:00:00Z</LastModified></Contents>"
-        )
-    };
-    let listing = format!(
-        "<ListBucketResult>{}{}</ListBucketResult>",
-        object(1),
-        object(2)
-    );
+    let listing = listing_of((1..=2).map(|version| format!("a/version={version},deleted")));
     let (removals, removed) = std::sync::mpsc::channel();
     // Refuses POST, which a bulk delete is.
     let methods = axum::routing::get(move || ready(listing.clone()))
@@ -86,6 +77,40 @@ async fn a_bucket_without_bulk_delete_is_rid_of_old_versions() {
             removals.send(()).unwrap();
             ready(())
         });
+    let (store, _dir) = in_fake_bucket(methods).await;
+    store
+        .delete(&name("a"), DeleteOptions::default())
+        .await
+        .unwrap();
+    assert_eq!(removed.try_iter().count(), 1);
+}
+
+/// A week of PostgreSQL's log is that large, and a backup lists it within a time limit.
+#[tokio::test]
+async fn a_large_directory_of_a_bucket_is_read_once_and_only_from_the_wanted_name() {
+    let listing = listing_of((10_000..20_000).map(|it| format!("log/{it}/version=1,deleted")));
+    let (queries, asked) = std::sync::mpsc::channel();
+    let (store, _dir) = in_fake_bucket(axum::routing::get(move |RawQuery(query)| {
+        queries.send(query.unwrap()).unwrap();
+        ready(listing.clone())
+    }))
+    .await;
+    let mut options = ListOptions::prefix("log/");
+    (options.after, options.deleted) = (Some(name("log/10000")), true);
+    assert_eq!(list_all(&store, options).await.unwrap().len(), 9_999);
+    let asked: Vec<String> = asked.try_iter().collect();
+    assert_eq!(asked.len(), 1);
+    assert!(asked[0].contains("start-after=log%2F10000"), "{asked:?}");
+}
+
+fn listing_of(keys: impl Iterator<Item = String>) -> String {
+    let rest = "<Size>0</Size><LastModified>2026-01-01T00:00:00Z</LastModified>";
+    let objects = keys.map(|key| format!("<Contents><Key>{key}</Key>{rest}</Contents>"));
+    let objects = Vec::from_iter(objects).concat();
+    format!("<ListBucketResult>{objects}</ListBucketResult>")
+}
+
+async fn in_fake_bucket(methods: MethodRouter) -> (S3BlobStore, TempDir) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let bucket = Bucket {
         name: "blobs".to_owned(),
@@ -96,13 +121,8 @@ async fn a_bucket_without_bulk_delete_is_rid_of_old_versions() {
     };
     let router = axum::Router::new().route("/{*path}", methods);
     tokio::spawn(serve(listener, router, std::future::pending()));
-    let (staging, _dir) = disk().await;
-    let store = S3BlobStore::new(&bucket, staging).unwrap();
-    store
-        .delete(&name("a"), DeleteOptions::default())
-        .await
-        .unwrap();
-    assert_eq!(removed.try_iter().count(), 1);
+    let (staging, dir) = disk().await;
+    (S3BlobStore::new(&bucket, staging).unwrap(), dir)
 }
 
 fn keys() -> Keys {

@@ -72,7 +72,8 @@ pub(super) async fn watch(
         });
         if is_short && !rests && !machine.images.make_room().await {
             let has_found = make_room(&machine, &jobs, &events, room).await;
-            fruitless = (!has_found).then(|| (Instant::now() + began.elapsed() * 20, room));
+            let rest = (began.elapsed() * 20).min(MAX_REST);
+            fruitless = (!has_found).then(|| (Instant::now() + rest, room));
         }
         pause = pause.max(MIN_PAUSE);
     }
@@ -367,6 +368,8 @@ fn reserve(all: u64, wanted: u64) -> u64 {
 /// The file in the data directory that the daemon keeps locked.
 pub(super) const LOCK: &str = "lock";
 const MAX_PAUSE: Duration = Duration::from_secs(1);
+/// The longest rest after a scan that found nothing. The disk may be full meanwhile.
+const MAX_REST: Duration = Duration::from_secs(10);
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 /// In bytes per millisecond. The fuller the disk, the shorter the pause, so that no job uses up the reserve between two checks.
 const FASTEST_WRITER: u64 = 4 << 20;

@@ -84,8 +84,10 @@ impl ProcessRuntime {
     /// binary itself with a hidden subcommand, or this crate's `flynn-job-shim`. Give its full path: `PATH` is not searched.
     #[must_use]
     pub fn new(dir: impl Into<PathBuf>, shim: Vec<OsString>) -> Self {
+        let dir = dir.into();
         Self {
-            dir: dir.into(),
+            // Jobs start in other directories.
+            dir: std::path::absolute(&dir).unwrap_or(dir),
             shim,
             shared: Vec::new(),
             oci: None,

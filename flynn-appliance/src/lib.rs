@@ -25,3 +25,4 @@ pub use member::{Member, Settings, Status, fail_over, go_on_alone, upgrade};
 pub use mongodb::{Mongodb, MongodbDatabases};
 pub use postgres::{Postgres, PostgresDatabases, Tls};
 pub use redis::Redis;
+pub use user_files::private_dir;

@@ -164,6 +164,11 @@ impl Runner {
             }
             let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
             let opened = fs::File::from(open(dir, flags, Mode::empty())?);
+            if opened.metadata()?.mode() & 0o7777 == user_files::PRIVATE {
+                return Err(io::Error::other(
+                    "this is one of the program's own directories under another name: find out who has renamed it, and rename it back",
+                ));
+            }
             opened.set_permissions(fs::Permissions::from_mode(0o700))?;
             self.give_open(&opened)
         };
@@ -561,6 +566,20 @@ mod tests {
         assert_eq!((found.uid(), found.mode() & 0o777), (ours, 0o755));
         // An operator may have moved the data to another disk.
         runner(ours).own_dir(&link).unwrap();
+    }
+
+    #[test]
+    fn a_private_directory_is_not_given_away_under_another_name() {
+        if !geteuid().is_root() {
+            return;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let [uploads, spool] = ["uploads", "spool"].map(|it| dir.path().join(it));
+        user_files::private_dir(&uploads).unwrap();
+        fs::rename(uploads, &spool).unwrap();
+        let runner = Runner::new("nobody", "").unwrap();
+        runner.own_dir(&spool).unwrap_err();
+        assert_eq!(spool.metadata().unwrap().uid(), 0);
     }
 
     #[test]

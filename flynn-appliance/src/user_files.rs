@@ -7,7 +7,10 @@ use std::{
     ffi::OsStr,
     fs::{self, File},
     io::{self, Read as _},
-    os::{fd::AsRawFd as _, unix::fs::MetadataExt as _},
+    os::{
+        fd::{AsRawFd as _, IntoRawFd as _},
+        unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _},
+    },
     path::{Path, PathBuf},
 };
 
@@ -106,6 +109,48 @@ pub(crate) fn create_dir_all(dir: &Path) -> io::Result<()> {
     missing.try_for_each(|it| fs::create_dir_all(pin(it)?))
 }
 
+/// Makes a directory for this program's own files, within the directory of a [`Datastore`](crate::Datastore). Returns a path that
+/// leads to it for as long as the program runs.
+///
+/// The database's user can put a link in its place at any moment, and root must not follow that link.
+///
+/// # Errors
+///
+/// When it cannot be made. For root also when it is a link, or when others can write to it.
+pub fn private_dir(dir: &Path) -> crate::Result<PathBuf> {
+    if !geteuid().is_root() {
+        return Ok(dir.to_owned());
+    }
+    let make = || {
+        create_dir_all(dir.parent().unwrap_or(dir))?;
+        let dir = pin(dir)?;
+        // The umask does not count where the user has set a default ACL.
+        match fs::DirBuilder::new().mode(PRIVATE).create(&dir) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            made => made?,
+        }
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let opened = match openat(CWD, dir.as_ref(), flags, Mode::empty()) {
+            Err(Errno::NOTDIR | Errno::LOOP) => {
+                let why = "this is a link or a file: put a directory in its place";
+                return Err(io::Error::other(why));
+            }
+            opened => File::from(opened?),
+        };
+        let found = opened.metadata()?;
+        if found.uid() != 0 || found.mode() & 0o022 != 0 {
+            let why = "others than root can write here: run the program as this directory's owner, or remove all links in it and let only root write";
+            return Err(io::Error::other(why));
+        }
+        opened.set_permissions(fs::Permissions::from_mode(PRIVATE))?;
+        Ok(format!("/proc/self/fd/{}", opened.into_raw_fd()).into())
+    };
+    make().map_err(|source| crate::server::file(dir, source))
+}
+
+/// The mode of a [`private_dir`]. The sticky bit marks it, because the database's user can give it any name.
+pub(crate) const PRIVATE: u32 = 0o1700;
+
 /// Opens a directory without reading it. Without `O_DIRECTORY`, Linux would not mount a disk that is mounted on demand.
 const DIRECTORY: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
@@ -127,6 +172,27 @@ mod tests {
         assert_eq!(read(&file).unwrap(), b"text");
         read(&link).unwrap_err();
         read(&pipe).unwrap_err();
+    }
+
+    #[test]
+    fn no_link_takes_the_place_of_a_private_directory() {
+        if !geteuid().is_root() {
+            return;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let [own, moved, other] = ["own", "moved", "other"].map(|it| dir.path().join(it));
+        let private = private_dir(&own).unwrap();
+        fs::create_dir(&other).unwrap();
+        fs::rename(&own, &moved).unwrap();
+        symlink(&other, &own).unwrap();
+        fs::write(private.join("file"), "").unwrap();
+        assert!(moved.join("file").exists());
+        private_dir(&own).unwrap_err();
+        // The database's user could have put links inside these.
+        fs::set_permissions(&moved, fs::Permissions::from_mode(0o770)).unwrap();
+        private_dir(&moved).unwrap_err();
+        lchown(&other, Some(1), None).unwrap();
+        private_dir(&other).unwrap_err();
     }
 
     #[test]

@@ -15,7 +15,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use clap::{Parser, Subcommand};
 use flynn_appliance::{
     Archive, Backups, Mariadb, Member, Mongodb, Postgres, Redis, Restored, Settings, Status, Tls,
-    fail_over, upgrade,
+    fail_over, private_dir, upgrade,
 };
 use flynn_discovery::{
     Backend, ServiceName,
@@ -188,8 +188,10 @@ async fn run(file: PathBuf, host: Option<IpAddr>, found: bool) -> Result<()> {
     if config.store.is_some() {
         return work(config.connect().await?).await;
     }
+    let store_dir = config.dir.join("discovery");
+    let data_dir = private_dir(&store_dir)?;
     let options = discoverd::Options {
-        data_dir: config.dir.join("discovery"),
+        data_dir: data_dir.clone(),
         host,
         addr: format!(":{STORE_PORT}"),
         dns_addr: config.dns.clone(),
@@ -197,7 +199,10 @@ async fn run(file: PathBuf, host: Option<IpAddr>, found: bool) -> Result<()> {
         found,
         recursors: Vec::new(),
     };
-    discoverd::run(options, Secret::new(&*config.secret), work).await
+    let ran = discoverd::run(options, Secret::new(&*config.secret), work).await;
+    // An error may say to delete the directory, so it needs the name that the operator knows.
+    let [opened, known] = [data_dir, store_dir].map(|it| it.display().to_string());
+    ran.map_err(|error| anyhow!(format!("{error:#}").replace(&opened, &known)))
 }
 
 async fn status(file: PathBuf) -> Result<ExitCode> {
@@ -368,7 +373,7 @@ impl Config {
                 Arc::new(blobs)
             }
             Some(BackupStore::Bucket(bucket)) => {
-                let staging = FsBlobStore::open(self.dir.join("uploads")).await?;
+                let staging = FsBlobStore::open(private_dir(&self.dir.join("uploads"))?).await?;
                 let blobs = Arc::new(S3BlobStore::new(bucket, staging)?);
                 let tidying = Arc::clone(&blobs);
                 tokio::spawn(async move { tidying.run(pending()).await });

@@ -55,6 +55,8 @@ pub trait Datastore: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Makes the first data of a new cluster, if there are none: from the newest backup, or else empty.
+    ///
+    /// The call is not polled while the member has no lease, which can last any time.
     async fn create(&self) -> Result<()>;
 
     /// Runs the server as the primary: starts it, promotes it, or changes only how it acknowledges writes.

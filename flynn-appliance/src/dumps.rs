@@ -22,6 +22,7 @@ use jiff::{civil::DateTime, tz::Offset};
 use tokio::{
     io::{AsyncRead, AsyncWrite, BufReader, duplex},
     net::TcpSocket,
+    runtime::Handle,
     sync::{Mutex, MutexGuard, watch},
     time::{Instant, sleep, timeout},
 };
@@ -29,7 +30,7 @@ use tokio::{
 use crate::{
     Archive, Backups, Datastore, Error, Restored, Result, Status, Stop,
     archive::{BLOCK, Base, Good, KEPT_MS, STRAY_MS, Trial, now_ms},
-    backups::{BETWEEN_LOOKS, no_archive, pause_after, primary_of_last},
+    backups::{BETWEEN_LOOKS, no_archive, pause_after, while_last},
     cluster::Writes,
     server::{check_room, clear, file, lock_dir, remove, spare_addr},
     user_files,
@@ -96,31 +97,20 @@ pub(crate) trait Dump: Datastore + Sized {
 
 #[async_trait]
 impl<D: Dump> Backups for D {
-    async fn keep_backups(&self, mut status: watch::Receiver<Status>) {
+    async fn keep_backups(&self, status: watch::Receiver<Status>) {
         let Some(archive) = self.archive() else {
             return;
         };
-        loop {
-            let primary = primary_of_last(&status.borrow(), self.id());
-            let work = async {
-                match &primary {
-                    Some(primary) => {
-                        tokio::join!(
-                            back_up_regularly(self, archive, primary),
-                            finish_restores(self, archive, primary)
-                        );
-                    }
-                    None => std::future::pending().await,
-                }
-            };
-            let changed = status.wait_for(|status| primary_of_last(status, self.id()) != primary);
-            tokio::select! {
-                () = work => {}
-                is_gone = async { changed.await.is_err() } => if is_gone {
-                    return;
-                },
-            }
-        }
+        let own = self.id();
+        tokio::join!(
+            while_last(status.clone(), own, PATIENCE, |primary| async move {
+                back_up_regularly(self, archive, &primary).await;
+            }),
+            // Two members must not begin the same restore.
+            while_last(status, own, Duration::ZERO, |primary| async move {
+                finish_restores(self, archive, &primary).await;
+            })
+        );
     }
 
     async fn restore_at(&self, primary: &str, database: &str, time: &str) -> Result<Restored> {
@@ -327,6 +317,7 @@ async fn back_up(server: &impl Dump, archive: &Archive, primary: &str) -> Result
     };
     let bytes = in_time(DEADLINE, server.bytes(primary)).await?;
     make_room(server.dir(), bytes).await?;
+    let mut untried = Untried(Some((archive.clone(), base.clone())));
     let tried = async {
         server.mark(primary).await?;
         let written = server.marks(primary).await?;
@@ -366,6 +357,7 @@ async fn back_up(server: &impl Dump, archive: &Archive, primary: &str) -> Result
         }
     };
     let tried = in_time(limit_for(bytes), tried).await;
+    untried.0 = None;
     if tried.is_err() {
         archive.delete_base(&base).await?;
     }
@@ -374,6 +366,21 @@ async fn back_up(server: &impl Dump, archive: &Archive, primary: &str) -> Result
     archive.add_good(&good, trial).await?;
     tracing::info!(primary, "a backup was restored on trial, and is good");
     Ok(good)
+}
+
+/// Deletes the parts of a backup that is broken off. [`prune`] would keep them for two weeks.
+struct Untried(Option<(Archive, Base)>);
+
+impl Drop for Untried {
+    fn drop(&mut self) {
+        if let (Some((archive, base)), Ok(runtime)) = (self.0.take(), Handle::try_current()) {
+            runtime.spawn(async move {
+                if let Err(error) = archive.delete_base(&base).await {
+                    tracing::warn!(error = %one_line(&error), "the parts of an interrupted backup stay for two weeks");
+                }
+            });
+        }
+    }
 }
 
 /// Removes the files of a spare server that was interrupted, and checks that `dir` has room for a new one.
@@ -488,6 +495,8 @@ fn parse(time: &str) -> Result<u64> {
 
 /// The directory of a spare server, within that of ours.
 const SPARE: &str = "spare";
+/// How long a backup goes on while the primary is away, or this member is not the last. A backup can take hours, and a member that loses its lease is soon back.
+const PATIENCE: Duration = Duration::from_secs(30);
 const HOUR_MS: u64 = 3600 * 1000;
 /// Every backup is kept at least this long.
 const RECENT_MS: u64 = 6 * HOUR_MS;

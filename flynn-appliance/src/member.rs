@@ -62,8 +62,8 @@ impl Settings {
         }
     }
 
-    /// Lets the member found the cluster alone, also with data that the store does not know. It acknowledges writes alone until
-    /// another member has joined and caught up. From then on, writes need a sync.
+    /// Lets the member found the cluster alone, also with data that the store does not know, if no other member has started
+    /// before it. It acknowledges writes alone until another member has caught up. From then on, writes need a sync.
     #[must_use]
     pub fn singleton(mut self) -> Self {
         self.is_singleton = true;
@@ -132,6 +132,7 @@ impl Member {
             has_failed: false,
             is_naming_sync: false,
             copying: None,
+            creating: None,
             crashes: Crashes::default(),
             join_pauses: Backoff::new(PAUSE, MAX_JOIN_PAUSE),
             awaited: None,
@@ -192,6 +193,7 @@ struct Worker {
     is_naming_sync: bool,
     /// The copy of the primary's data that is under way. It must end before the server gets a role, or is stopped.
     copying: Option<Copying>,
+    creating: Option<transition::Creating>,
     crashes: Crashes,
     /// The pauses between failed attempts to join the same members: each attempt loads the primary.
     join_pauses: Backoff,
@@ -211,7 +213,7 @@ impl Worker {
             let waits_since = Instant::now();
             let presence = tokio::select! {
                 presence = self.wait_for_lease() => presence,
-                _ = self.datastore.link(), if self.is_starting_primary() && !self.leads_alone() => {
+                _ = self.datastore.link(), if self.is_starting_primary() && !self.leads_alone() && self.creating.is_none() => {
                     tracing::warn!("the start has ended without a lease: stopping, because another one may take over");
                     self.stop(Stop::AtOnce).await;
                     continue;
@@ -359,6 +361,7 @@ impl Worker {
         // First, so that clients are not sent to a server that cannot be stopped.
         self.registration = None;
         self.end_copy().await;
+        self.creating = None;
         if let Err(error) = self.datastore.stop(stop).await {
             tracing::warn!(error = %one_line(&error), "the server was not stopped");
         }

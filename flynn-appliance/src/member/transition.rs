@@ -2,14 +2,29 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use flynn_discovery::one_line;
-use tokio::time::{Instant, sleep, sleep_until};
+use flynn_discovery::{backend::Revision, one_line};
+use futures::{FutureExt as _, future::BoxFuture};
+use tokio::{
+    sync::Mutex,
+    time::{Instant, sleep, sleep_until},
+};
 
 use super::{Events, PAUSE, Worker, next};
 use crate::{
     Link, Result, Stop,
     cluster::{Role, Step},
 };
+
+/// An unfinished call of [`Datastore::create`](crate::Datastore::create).
+///
+/// It may load a backup for hours, so a stall of the store must not begin it anew. But it rests while the member has no lease: it
+/// writes to the archive, which another founder may be using by then.
+pub(super) struct Creating {
+    /// The revision of the state that made this member the founder.
+    founded: Revision,
+    /// The mutex only makes it `Sync`.
+    call: Mutex<BoxFuture<'static, Result<()>>>,
+}
 
 impl Worker {
     /// Gives the server a role. Gives up when the cluster changes so that another role is due.
@@ -37,6 +52,13 @@ impl Worker {
         if !self.is_primary() {
             self.registration = None;
         }
+        let is_new = (self.view.state.as_ref()).is_some_and(|it| it.generation == 1);
+        if !is_new || self.has_led || !matches!(role, Role::Lead(_)) {
+            self.creating = None;
+        } else if !self.create(&role, events).await? {
+            self.local.forget();
+            return Ok(());
+        }
         let mut copied = Ok(());
         if let Role::Join {
             primary,
@@ -57,21 +79,11 @@ impl Worker {
         }
         let datastore = Arc::clone(&self.datastore);
         let peers = self.view.peers.clone();
-        let is_new = self
-            .view
-            .state
-            .as_ref()
-            .is_some_and(|it| it.generation == 1);
         let work = async {
             match &role {
                 Role::Wait => Ok(()),
                 Role::StandBy => datastore.stand_by().await,
-                Role::Lead(writes) => {
-                    if is_new {
-                        datastore.create().await?;
-                    }
-                    datastore.lead(writes).await
-                }
+                Role::Lead(writes) => datastore.lead(writes).await,
                 Role::Follow { upstream, is_sync } => {
                     datastore.follow(&peers[upstream], *is_sync).await
                 }
@@ -120,6 +132,28 @@ impl Worker {
                 return Ok(());
             }
         }
+    }
+
+    /// Makes the first data of a new cluster, or goes on with the attempt of an earlier lease. `false` if `role` is not due any more.
+    async fn create(&mut self, role: &Role, events: &mut Events) -> Result<bool> {
+        let founded = self.view.version;
+        self.creating.take_if(|it| it.founded != founded);
+        let created = loop {
+            let creating = self.creating.get_or_insert_with(|| {
+                let datastore = Arc::clone(&self.datastore);
+                let call = Mutex::new(async move { datastore.create().await }.boxed());
+                Creating { founded, call }
+            });
+            tokio::select! {
+                done = creating.call.get_mut() => break done.map(|()| true),
+                event = next(events) => self.view.apply(event?),
+            }
+            if !self.is_still_due(role) {
+                break Ok(false);
+            }
+        };
+        self.creating = None;
+        created
     }
 
     /// Waits after a failure to take `role`. A copy of all data waits longer each time, but only while the same members are to be

@@ -26,7 +26,7 @@ pub(super) struct View {
     peers_prefix: Prefix,
     pub(super) state: Option<State>,
     /// The revision of `state`; an event about an older one comes late.
-    version: Revision,
+    pub(super) version: Revision,
     pub(super) peers: BTreeMap<InstanceId, Peer>,
     versions: BTreeMap<InstanceId, Revision>,
 }

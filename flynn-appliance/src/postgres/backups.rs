@@ -7,9 +7,9 @@ use flynn_discovery::one_line;
 use flynn_host::blob::BlobName;
 use futures::future::join;
 use tokio::{
-    fs::File,
-    io::{AsyncReadExt as _, duplex},
+    io::duplex,
     sync::watch,
+    task::spawn_blocking,
     time::{Instant, sleep, timeout},
 };
 
@@ -88,13 +88,13 @@ impl Postgres {
         let forks = [Some(&own), (is_forked && is_primary).then_some(&last)];
         for name in names.iter().filter(|name| is_forked || is_due(name)) {
             let path = spool.join(name);
-            let failed = |source| file(&path, source);
             for fork in forks.iter().flatten() {
                 let stored = format!("log/{system}{fork}/{name}");
                 if !archive.has(&stored).await? {
-                    let mut log = File::from_std(user_files::open(&path).map_err(failed)?);
-                    let mut content = Vec::new();
-                    log.read_to_end(&mut content).await.map_err(failed)?;
+                    let log = path.clone();
+                    let read = spawn_blocking(move || user_files::read(&log)).await;
+                    let content = read.unwrap_or_else(|cancelled| Err(cancelled.into()));
+                    let content = content.map_err(|source| file(&path, source))?;
                     let put = timeout(UPLOAD, archive.put(&stored, content)).await;
                     put.map_err(|_| {
                         Error::backup(format!("{stored} was not stored within {UPLOAD:?}"))
@@ -217,8 +217,8 @@ impl Postgres {
     ///
     /// A base without log would depend on archived files of any age: on an idle copy it begins at an old checkpoint.
     async fn make_base(&self, archive: &Archive, base: &Base) -> Result<()> {
-        // The trial needs up to half of the free disk for the data, and room for the held log once more. A quarter is left.
-        let least_bytes = free_bytes(&self.settings.dir)? / 8 * 7;
+        // The trial needs up to half of the free disk for the data, and room for the held log once more.
+        let most_bytes = free_bytes(&self.settings.dir)? / 8;
         let addr = self.settings.addr.to_string();
         let holder = async {
             let holder = Connection::open(&addr, &self.settings.secret, "postgres").await?;
@@ -229,13 +229,12 @@ impl Postgres {
             tracing::warn!(error = %one_line(error), "cannot hold the write-ahead log, so the backup may fail if there are many writes");
         });
         let holding = async {
-            while free_bytes(&self.settings.dir).is_ok_and(|free| free >= least_bytes) {
-                sleep(LOOK).await;
+            if let Ok(holder) = holder {
+                until_log_has_grown(&holder, most_bytes).await;
+                tracing::warn!(
+                    "the write-ahead log has taken an eighth of the free disk during the backup, so it is no longer held: if the backup fails, make more room"
+                );
             }
-            drop(holder);
-            tracing::warn!(
-                "the free disk has shrunk by an eighth during the backup, so its write-ahead log is no longer held: if the backup fails, make more room"
-            );
             pending().await
         };
         let (mut to, from) = duplex(BLOCK);
@@ -284,6 +283,20 @@ impl Postgres {
         let control = user_files::read(&path).map_err(|source| file(&path, source))?;
         let id = control.first_chunk().copied().unwrap_or_default();
         Ok(u64::from_ne_bytes(id).to_string())
+    }
+}
+
+/// Returns when the server's log takes `bytes` more of the disk than now. The free disk would not tell: the backup may go there, too.
+async fn until_log_has_grown(server: &Connection, bytes: u64) {
+    let mut first = None;
+    loop {
+        let sum = server.ask("SELECT sum(size) FROM pg_ls_waldir()").await;
+        if let Some(size) = sum.ok().and_then(|it| it.parse::<u64>().ok())
+            && size > *first.get_or_insert(size) + bytes
+        {
+            return;
+        }
+        sleep(Duration::from_secs(1)).await;
     }
 }
 

@@ -1,6 +1,7 @@
 //! Members whose store or server is slow, in paused time.
 
 mod disks;
+mod founder;
 mod server;
 mod store;
 mod without_sync;

@@ -249,6 +249,20 @@ async fn the_source_and_the_undo_are_kept_between_attempts_and_after_the_last() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_backup_that_is_broken_off_leaves_no_parts() {
+    let (server, _dir, _alone) = fake().await;
+    let parts = async || server.archive.list("bases/").await.unwrap().len();
+    let mut backup = server.back_up_now("primary");
+    // Its trial takes a second.
+    let half = Duration::from_millis(500);
+    tokio::time::timeout(half, &mut backup).await.unwrap_err();
+    assert_eq!(parts().await, 1);
+    drop(backup);
+    sleep(half).await;
+    assert_eq!(parts().await, 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_new_cluster_does_not_begin_without_a_database_of_its_backup() {
     let (server, _dir, _alone) = fake().await;
     let good = Good::parse("good/5000/dump/5000").unwrap();

@@ -36,6 +36,8 @@ pub(super) struct Server {
     pub(super) stop_s: AtomicU64,
     /// How long it takes to copy.
     pub(super) copy_s: AtomicU64,
+    /// How long it takes to load the backup with which a cluster begins.
+    pub(super) create_s: AtomicU64,
     pub(super) stops: AtomicU32,
     pub(super) is_stalled: AtomicBool,
     /// Does it hang until it is stopped? A primary does when it is to lead, a copy when it is asked for its link.
@@ -67,6 +69,7 @@ impl Server {
             recovery_s: AtomicU64::new(0),
             stop_s: AtomicU64::new(0),
             copy_s: AtomicU64::new(0),
+            create_s: AtomicU64::new(0),
             stops: AtomicU32::new(0),
             is_stalled: AtomicBool::new(false),
             hangs: AtomicBool::new(false),
@@ -105,6 +108,9 @@ impl Datastore for Server {
         since.map(|it| it.elapsed()).unwrap_or_default()
     }
     async fn create(&self) -> flynn_appliance::Result<()> {
+        if !self.has_data() {
+            sleep(Duration::from_secs(self.create_s.load(SeqCst))).await;
+        }
         self.has_data.store(true, SeqCst);
         Ok(())
     }

@@ -316,19 +316,16 @@ async fn write<W: Write + Send>(
     }
     let databases = databases::all(&store);
     let failed = "the databases of apps cannot be backed up";
-    let names = databases::blobs(
+    let added = databases::add(
+        &mut file,
         &databases,
         operator,
-        Arc::new(blobs.clone()),
+        &blobs,
         &apps,
         &releases,
         &mut summary.problems,
     );
-    for name in names.await.context(failed)? {
-        if !add_blob(&mut file, &blobs, &name, &mut summary.problems).await? {
-            summary.problems.push(format!("a database needs {name}"));
-        }
-    }
+    added.await.context(failed)?;
     for volume in &volumes {
         let mut lacks = |why: &str| {
             let app = apps.iter().find(|app| app.id == volume.app);

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeSet,
     fs::File,
-    io::{self, Seek as _},
+    io::{self, Seek as _, Write},
     os::fd::{AsFd as _, OwnedFd},
     path::Path,
     sync::Arc,
@@ -17,7 +17,7 @@ use flynn_discovery::{
     backend::{Prefix, list_all},
 };
 use flynn_host::{
-    blob::{BlobName, BlobStore},
+    blob::{BlobStore, HttpBlobStore},
     operator::Operator,
 };
 use rustix::{
@@ -26,7 +26,7 @@ use rustix::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::{PROVIDERS, RESOURCES, Store, values};
+use super::{PROVIDERS, RESOURCES, Store, Writer, add_blob, values};
 use crate::components::datastores::{Cluster, Kind, MONGOD, SECRET};
 
 /// The databases of apps that the cell's own servers have.
@@ -37,18 +37,20 @@ pub(super) fn all(store: &Store) -> Vec<(Kind, Resource)> {
     resources.into_iter().filter_map(with_kind).collect()
 }
 
-/// Backs these databases up as they are now, and returns the blobs that hold them.
+/// Backs these databases up as they are now, and copies the blobs that hold them into the file.
 ///
 /// One database must not keep the platform from its backup. If it fails, what its servers have stored before is taken, and a sentence is added to `problems`.
-pub(super) async fn blobs(
+pub(super) async fn add<W: Write + Send>(
+    file: &mut Writer<W>,
     databases: &[(Kind, Resource)],
     operator: &Operator,
-    blobs: Arc<dyn BlobStore>,
+    blobs: &HttpBlobStore,
     apps: &[App],
     releases: &[Release],
     problems: &mut Vec<String>,
-) -> Result<Vec<BlobName>> {
-    let (mut names, mut done) = (Vec::new(), BTreeSet::new());
+) -> Result<()> {
+    let store: Arc<dyn BlobStore> = Arc::new(blobs.clone());
+    let mut done = BTreeSet::new();
     for (kind, resource) in databases {
         let app = apps
             .iter()
@@ -64,7 +66,7 @@ pub(super) async fn blobs(
             *kind,
             &resource.external_id,
             &Secret::new(&**secret),
-            &blobs,
+            &store,
         )?;
         if done.insert(cluster.service.clone()) {
             let saved = async {
@@ -77,7 +79,7 @@ pub(super) async fn blobs(
                 log.discard();
                 anyhow::Ok(saved)
             };
-            names.extend(match saved.await {
+            let names = match saved.await {
                 Ok(saved) => saved,
                 Err(error) => {
                     let older = cluster.archive.newest_blobs().await.unwrap_or_default();
@@ -97,7 +99,13 @@ pub(super) async fn blobs(
                     ));
                     older
                 }
-            });
+            };
+            // Now: the next cluster's backup may take longer than this one is kept.
+            for name in names {
+                if !add_blob(file, blobs, &name, problems).await? {
+                    problems.push(format!("a database needs {name}"));
+                }
+            }
         }
     }
     if !databases.is_empty() {
@@ -112,7 +120,7 @@ pub(super) async fn blobs(
                 .unwrap_or_else(unknown),
         );
     }
-    Ok(names)
+    Ok(())
 }
 
 /// A sentence for each database whose password has changed since its record was read. Its apps would be restored with the old one.

@@ -227,7 +227,7 @@ async fn begin(operator: &Operator) -> Result<bool> {
     let present = list_all(&**backend, &Prefix::parse(APPS)?).await?;
     ensure!(
         present.is_empty(),
-        "this cluster has a platform already: restore the backup on hosts without one"
+        "this cluster has a platform already: restore the backup on hosts without one, or see \"Use a machine again\" in docs/recovery.md"
     );
     let absent = Condition::Absent;
     backend.put(&restoring, "".into(), absent).await?;

@@ -7,7 +7,7 @@ use axum::{
 };
 use flynn_controller::{
     deploy::STRATEGIES,
-    http::{Client, EventQuery, Rollback},
+    http::{Client, ClientError, EventQuery, Rollback},
     model::{App, AppUpdate, Deployment, DeploymentStatus, EventKind, Job, Release},
 };
 use flynn_discovery::http::segment;
@@ -88,7 +88,10 @@ pub(super) async fn show(OnApp(me, app): OnApp) -> Page {
     let open = deployments.iter().rfind(|it| !it.status.is_final());
     let deployment = open.or_else(|| deployments.first()).cloned();
     let steps = match &deployment {
-        Some(deployment) => steps(client, deployment, &releases).await?,
+        Some(deployment) => {
+            let steps = briefly("controller", steps(client, deployment, &releases)).await;
+            steps.unwrap_or_else(|why| vec![format!("The steps cannot be shown: {why}")])
+        }
         None => Vec::new(),
     };
     page(&Deploy {
@@ -107,7 +110,7 @@ async fn steps(
     client: &Client,
     deployment: &Deployment,
     releases: &[Release],
-) -> Answer<Vec<String>> {
+) -> Result<Vec<String>, ClientError> {
     let of_app = EventQuery {
         count: Some(MAX_STEPS),
         ..EventQuery::of(&deployment.app)
@@ -117,8 +120,10 @@ async fn steps(
         .only(&[EventKind::Deployment])
         .about(&deployment.id);
     let own = client.list_events(&own).await?;
+    let last_lines = deployment.last_lines.iter().map(|line| format!("| {line}"));
+    // The events of an old deployment are gone.
     let Some((last, first)) = own.first().zip(own.last()) else {
-        return Ok(Vec::new());
+        return Ok(last_lines.collect());
     };
     let meanwhile = EventQuery {
         since: Some(first.id),
@@ -137,7 +142,6 @@ async fn steps(
             job.name, job.state
         ))
     });
-    let last_lines = deployment.last_lines.iter().map(|line| format!("| {line}"));
     Ok(steps.chain(last_lines).collect())
 }
 

@@ -27,11 +27,17 @@ fn is_hidden(app: &App, value: &str) -> bool {
     is_sealed(value) || app.is_system()
 }
 
-pub(super) async fn show(OnApp(me, app): OnApp) -> Page {
-    if !me.develops(&app) {
+/// A viewer gets releases without their variables. Removing one would then change nothing, and seem to succeed.
+fn check_developer(me: &Person, app: &App) -> Answer<()> {
+    if !me.develops(app) {
         let why = format!("only developers of {} see its variables", app.name);
         return Err(Problem::new(StatusCode::FORBIDDEN, why));
     }
+    Ok(())
+}
+
+pub(super) async fn show(OnApp(me, app): OnApp) -> Page {
+    check_developer(&me, &app)?;
     let release = me.client.current_release(&app.id).await?;
     page(&Variables {
         me,
@@ -95,6 +101,7 @@ pub(super) async fn remove(
     OnApp(me, app): OnApp,
     Form(Named { name }): Form<Named>,
 ) -> Answer<String> {
+    check_developer(&me, &app)?;
     let (client, what) = (me.client.clone(), format!("remove {name} of {}", app.name));
     to_the_end(&me, what, async move {
         deploy_change(&client, app, |it| drop(it.env.remove(&name))).await?;

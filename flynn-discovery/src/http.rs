@@ -24,7 +24,7 @@ mod stream_reader;
 mod upgrade;
 
 pub use crate::Secret;
-pub use auth::{Keys, presented_key};
+pub use auth::{Keys, presented_key, unauthorized};
 pub use axum::body::Body;
 pub use client::Client;
 pub use client_error::ClientError;
@@ -38,6 +38,6 @@ pub use server::{serve, serve_as};
 pub use services::RaftMembers;
 pub use services::{RaftInfo, discovery_router, instance_id};
 pub use status::{Health, status_route};
-pub use stream::{KEEP_ALIVE, events, events_with_id, ndjson};
+pub use stream::{KEEP_ALIVE, events, events_with_id, ndjson, wants_events};
 pub use stream_reader::{MAX_LINE_BYTES, STREAM_SILENCE};
 pub use upgrade::{PendingUpgrade, Upgraded, accept_upgrade};

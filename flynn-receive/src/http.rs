@@ -17,8 +17,8 @@ use axum::{
     routing::{get, post},
 };
 use flynn_controller::http::{Client, OpenRequests};
-use flynn_discovery::http::{Client as Http, Failure, SlowBodies, presented_key};
-use http::{HeaderValue, StatusCode, header};
+use flynn_discovery::http::{Client as Http, Failure, SlowBodies, presented_key, unauthorized};
+use http::{StatusCode, header};
 use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::timeout};
@@ -129,13 +129,6 @@ async fn authenticate(
     };
     let response = next.run(request).await;
     response.map(|body| Body::new(body.map_err(counted)))
-}
-
-/// Git and image clients show a key only when they are asked for one in this way.
-pub(crate) fn unauthorized() -> Response {
-    let challenge = HeaderValue::from_static("Basic realm=\"flynn\"");
-    let challenge = [(header::WWW_AUTHENTICATE, challenge)];
-    (StatusCode::UNAUTHORIZED, challenge).into_response()
 }
 
 /// How many keys are checked at once. The controller takes 128 from our address, and the pushes under way need some of those.

@@ -6,7 +6,8 @@ mod route;
 
 use std::{fmt, net::IpAddr, time::Instant};
 
-pub(crate) use self::{limiter::client_key, route::RouteFilters};
+pub use self::limiter::client_key;
+pub(crate) use self::route::RouteFilters;
 
 /// Looks at the head of each request before it is passed on, and may answer it in the router's name.
 ///

@@ -40,7 +40,7 @@ pub use certificate::{Certificate, PrivateKey};
 pub use dns_check::dns_problem;
 pub use endpoint::Endpoint;
 pub use error::{Error, Result};
-pub use filter::{HttpAnswer, HttpFilter, HttpRequest};
+pub use filter::{HttpAnswer, HttpFilter, HttpRequest, client_key};
 pub use limits::Limits;
 pub use monitor::{BackendStatus, Monitor, RouteStatus};
 pub use network::Network;

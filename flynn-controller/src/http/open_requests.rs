@@ -1,12 +1,9 @@
 //! Limits on the requests that are open at once.
 
-use std::{
-    collections::HashMap,
-    net::{IpAddr, Ipv6Addr},
-    sync::Arc,
-};
+use std::{collections::HashMap, net::IpAddr, sync::Arc};
 
 use flynn_discovery::http::Failure;
+use flynn_router::client_key;
 use http::StatusCode;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -69,7 +66,7 @@ impl OpenRequests {
         let mut counts = self.counts();
         let count = Arc::clone(
             counts
-                .entry(Asker::Address(client.map(subscriber)))
+                .entry(Asker::Address(client.map(client_key)))
                 .or_default(),
         );
         (!is_full(&count, MAX_UNKNOWN)).then_some(count)
@@ -80,14 +77,6 @@ impl OpenRequests {
         let mut counts = self.0.lock();
         counts.retain(|_, open| Arc::strong_count(open) > 1);
         counts
-    }
-}
-
-/// A client's IPv4 address, or its IPv6 /64 network, in which it can take any address.
-pub(super) fn subscriber(client: IpAddr) -> IpAddr {
-    match client.to_canonical() {
-        IpAddr::V4(addr) => addr.into(),
-        IpAddr::V6(addr) => Ipv6Addr::from_bits(addr.to_bits() >> 64 << 64).into(),
     }
 }
 

@@ -134,11 +134,6 @@ fn header_text(headers: &HeaderMap, name: HeaderName) -> &str {
     value.and_then(|it| it.to_str().ok()).unwrap_or_default()
 }
 
-/// Does the client ask for server-sent events?
-fn accepts_events(headers: &HeaderMap) -> bool {
-    header_text(headers, header::ACCEPT).contains("text/event-stream")
-}
-
 /// Puts axum's own refusals, such as of a query that it cannot read, into the JSON envelope that clients expect.
 async fn in_envelope(response: Response) -> Response {
     let kind = response.headers().get(header::CONTENT_TYPE);

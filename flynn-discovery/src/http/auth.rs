@@ -78,7 +78,10 @@ impl Keys {
 }
 
 /// The answer without a known key or certificate: 401 with an empty body, as Flynn does.
-pub(super) fn unauthorized() -> Response {
+///
+/// Git and image clients show a key only when they are asked for one in this way.
+#[must_use]
+pub fn unauthorized() -> Response {
     let challenge = HeaderValue::from_static("Basic realm=\"flynn\"");
     let challenge = [(header::WWW_AUTHENTICATE, challenge)];
     (StatusCode::UNAUTHORIZED, challenge).into_response()

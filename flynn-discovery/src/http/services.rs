@@ -12,7 +12,7 @@ use axum::{
 };
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -20,7 +20,7 @@ use self::announce::{Announcer, Wanted};
 pub use self::raft_info::RaftInfo;
 #[cfg(feature = "raft")]
 pub use self::raft_info::RaftMembers;
-use super::{Failure, Health, Json, Right, Routes, events, kv_router, status_route};
+use super::{Failure, Health, Json, Right, Routes, events, kv_router, status_route, wants_events};
 use crate::{
     Backend, Error, Instance, InstanceId, LeaderPolicy, Registry, ServiceName,
     backend::{ListOptions, Prefix, until_unavailable},
@@ -350,13 +350,6 @@ const INDEX: HeaderName = HeaderName::from_static("discoverd-index");
 const CURRENT_INDEX: HeaderName = HeaderName::from_static("discoverd-current-index");
 const PEERS: HeaderName = HeaderName::from_static("discoverd-peers");
 const CURRENT_PEERS: HeaderName = HeaderName::from_static("discoverd-current-peers");
-
-fn wants_events(headers: &HeaderMap) -> bool {
-    headers
-        .get_all(header::ACCEPT)
-        .iter()
-        .any(|accept| accept.as_bytes().starts_with(b"text/event-stream"))
-}
 
 /// The events of a service. They end with an error when the store is unavailable, so that the client can ask another server.
 fn announcements(api: &Api, service: ServiceName, wanted: Wanted) -> Response {

@@ -16,7 +16,7 @@ use axum::{
 };
 use bytes::{Bytes, BytesMut};
 use futures::{Stream, StreamExt, stream::BoxStream};
-use http::{HeaderValue, header};
+use http::{HeaderMap, HeaderValue, header};
 use serde::Serialize;
 use tokio::time::{Instant, Sleep};
 
@@ -31,6 +31,13 @@ const FRAME_BYTES: usize = 64 * 1024;
 /// Marks a response that would never end by itself: the server ends it at shutdown.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Endless;
+
+/// Whether a request with these headers asks for server-sent events.
+#[must_use]
+pub fn wants_events(headers: &HeaderMap) -> bool {
+    let mut accepted = headers.get_all(header::ACCEPT).iter();
+    accepted.any(|it| it.to_str().is_ok_and(|it| it.contains("text/event-stream")))
+}
 
 /// Answers with a stream of server-sent events, `data: {json}` and an empty line each.
 ///

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use ::http::{HeaderMap, Method, header};
+use ::http::{HeaderMap, Method};
 use axum::{
     body::Body,
     extract::{Path, Query, Request, State},
@@ -11,7 +11,7 @@ use axum::{
 use bytes::BytesMut;
 use flynn_discovery::http::{
     Failure, Health, Json, MAX_JSON_BYTES, PendingUpgrade, Right, Routes, accept_upgrade, events,
-    ndjson, read_body, status_route,
+    ndjson, read_body, status_route, wants_events,
 };
 use flynn_sched::{JobId, JobUsage, Phase, spec::Volume};
 use futures::{Stream, StreamExt, TryStreamExt as _, stream};
@@ -482,12 +482,6 @@ impl Api {
             .unwrap_or(id);
         Ok(JobId::parse(own).map_err(Error::from)?)
     }
-}
-
-fn wants_events(headers: &HeaderMap) -> bool {
-    headers
-        .get(header::ACCEPT)
-        .is_some_and(|accept| accept.as_bytes().starts_with(b"text/event-stream"))
 }
 
 impl From<Error> for Failure {

@@ -13,14 +13,14 @@ use axum::{
     response::Response,
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use flynn_discovery::http::{Secret, presented_key, serve};
+use flynn_discovery::http::{Secret, presented_key, serve, unauthorized};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
 use super::Registry;
-use crate::{Error, Result, http::unauthorized};
+use crate::{Error, Result};
 
 /// A registry that serves until this is dropped.
 #[derive(Debug)]

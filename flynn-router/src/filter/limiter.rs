@@ -91,7 +91,8 @@ pub(super) fn too_many(wait: Duration) -> HttpAnswer {
 }
 
 /// Identifies a client for limits: by its IPv4 address, or by its IPv6 /64 network, which usually belongs to one subscriber.
-pub(crate) fn client_key(client: IpAddr) -> IpAddr {
+#[must_use]
+pub fn client_key(client: IpAddr) -> IpAddr {
     match client.to_canonical() {
         IpAddr::V4(addr) => addr.into(),
         IpAddr::V6(addr) => Ipv6Addr::from_bits(addr.to_bits() >> 64 << 64).into(),

@@ -231,7 +231,7 @@ pub(in crate::http) async fn login(State(server): State<Server>, request: Reques
         name: &name,
         is_known: facts.is_known,
     };
-    let at = client.map(crate::http::open_requests::subscriber);
+    let at = client.map(flynn_router::client_key);
     let mut limits = vec![
         (Attempts::FromAddress(at), 10 * MAX_FAILURES),
         (

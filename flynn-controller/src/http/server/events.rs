@@ -4,11 +4,11 @@ use axum::{
     extract::{Path, Query},
     response::{IntoResponse, Response},
 };
-use flynn_discovery::http::{Json, events_with_id};
+use flynn_discovery::http::{Json, events_with_id, wants_events};
 use futures::{StreamExt as _, stream};
 use http::{HeaderMap, header};
 
-use super::{For, accepts_events, error::failure, header_text};
+use super::{For, error::failure, header_text};
 use crate::{
     Error, Result,
     model::{AuditQuery, Event, EventQuery},
@@ -61,7 +61,7 @@ pub(in crate::http) async fn audit(
     Query(query): Query<AuditQuery>,
     headers: HeaderMap,
 ) -> Result<Response> {
-    if !accepts_events(&headers) {
+    if !wants_events(&headers) {
         return Ok(Json(platform.audit(query).await?).into_response());
     }
     let records = platform.watch_audit(query, last_seen(&headers)?).await?;

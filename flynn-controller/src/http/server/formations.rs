@@ -6,13 +6,13 @@ use axum::{
     extract::{Path, Query},
     response::{IntoResponse, Response},
 };
-use flynn_discovery::http::{Json, events};
+use flynn_discovery::http::{Json, events, wants_events};
 use futures::{StreamExt as _, stream};
 use http::HeaderMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{For, Object, accepts_events, error::failure};
+use super::{For, Object, error::failure};
 use crate::{
     Error, Platform, Result,
     model::{ExpandedFormation, Formation, Place, Role, ScaleRequest, Time},
@@ -36,7 +36,7 @@ pub(in crate::http) async fn all(
     Query(which): Query<Which>,
     headers: HeaderMap,
 ) -> Result<Response> {
-    if accepts_events(&headers) {
+    if wants_events(&headers) {
         // Each stream keeps its own copy of the whole catalog.
         platform.require_for("the stream of formations", Role::Admin, &Place::CLUSTER)?;
         return Ok(follow(

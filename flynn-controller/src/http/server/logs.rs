@@ -4,12 +4,12 @@ use axum::{
     extract::{Path, Query},
     response::Response,
 };
-use flynn_discovery::http::{events, ndjson};
+use flynn_discovery::http::{events, ndjson, wants_events};
 use futures::{StreamExt as _, stream};
 use http::{HeaderMap, HeaderValue, header};
 use serde::Serialize;
 
-use super::{For, accepts_events, error::failure};
+use super::{For, error::failure};
 use crate::{Error, Result, model::LogLine, streams::LogQuery};
 
 /// The event form of a line.
@@ -36,7 +36,7 @@ pub(in crate::http) async fn log(
     query.job = query.job.filter(|job| !job.is_empty());
     let lines = platform.log(&app, query).await?;
     let lines = lines.map(|line| line.map_err(failure));
-    if accepts_events(&headers) {
+    if wants_events(&headers) {
         let messages = lines.map(|line| {
             line.map(|line| Message {
                 event: "message",

@@ -342,6 +342,8 @@ impl HostBuilder {
         }
         let (found_outage, watched_outage) = watch::channel(None);
         tasks.spawn(outage::watch(Arc::clone(&machine.runtime), found_outage));
+        let (found_hang, watched_hang) = watch::channel(None);
+        tasks.spawn(outage::watch_disk(dir.clone(), found_hang));
         let stay = membership::run(
             host,
             link,
@@ -349,6 +351,7 @@ impl HostBuilder {
             membership::Conditions {
                 drain: machine.draining.watch(),
                 shortage: machine.shortage.subscribe(),
+                hang: watched_hang,
                 outage: watched_outage,
                 silent_peers: machine.network.silent_peers(),
             },

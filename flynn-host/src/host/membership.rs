@@ -92,6 +92,7 @@ const LEASE_ENDS: Duration = Duration::from_secs(10);
 pub(super) struct Conditions {
     pub(super) drain: watch::Receiver<Option<Drain>>,
     pub(super) shortage: watch::Receiver<Option<String>>,
+    pub(super) hang: watch::Receiver<Option<String>>,
     pub(super) outage: watch::Receiver<Option<String>>,
     pub(super) silent_peers: watch::Receiver<BTreeSet<IpAddr>>,
 }
@@ -102,9 +103,10 @@ impl Conditions {
         host.is_draining = drain.is_some();
         host.drain_by_ms = drain.and_then(|drain| drain.by_ms);
         let shortage = self.shortage.borrow_and_update().clone();
+        let hang = self.hang.borrow_and_update().clone();
         let outage = self.outage.borrow_and_update().clone();
         // The disk comes first: a full disk may be what stopped the engine.
-        host.unhealthy = shortage.or(outage);
+        host.unhealthy = hang.or(shortage).or(outage);
         let silent = self.silent_peers.borrow_and_update();
         host.silent_peers = silent.iter().map(ToString::to_string).collect();
     }
@@ -120,6 +122,7 @@ async fn tell_changes(
         tokio::select! {
             Ok(()) = conditions.drain.changed() => {}
             Ok(()) = conditions.shortage.changed() => {}
+            Ok(()) = conditions.hang.changed() => {}
             Ok(()) = conditions.outage.changed() => {}
             Ok(()) = conditions.silent_peers.changed() => {}
             else => break,

@@ -32,6 +32,7 @@ use flynn_discovery::{
 };
 use flynn_sched::remote::DiscoveryCluster;
 use futures::FutureExt as _;
+use rand::seq::SliceRandom as _;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 use tokio::{
@@ -348,7 +349,10 @@ impl Embedded {
     }
 
     async fn add(&self, raft: &RaftBackend, voters: &[String]) -> Result<()> {
-        let client = self.client(self.others(voters.iter().cloned()))?;
+        let mut others = self.others(voters.iter().cloned());
+        // A request that times out is not sent to the next voter, so one whose disk hangs must not be first each time.
+        others.shuffle(&mut rand::rng());
+        let client = self.client(others)?;
         let peer = format!("{}={}", raft.member(), self.addr);
         client.post::<IgnoredAny>(identity::MEMBER, &peer).await?;
         catch_up(raft).await

@@ -220,7 +220,11 @@ impl Platform {
                 let ports = ports.map(|port| format!("the hosts' port {}", port.port));
                 let scheduler = process.scheduler.iter().map(|it| format!("scheduler {it}"));
                 let omni = process.omni.then(|| "a job on every host".to_owned());
-                let all = ports.chain(scheduler).chain(omni);
+                // Also without ports: an operator's push would add the one that the image exposes.
+                let network = process
+                    .host_network
+                    .then(|| "the network of the hosts".to_owned());
+                let all = ports.chain(network).chain(scheduler).chain(omni);
                 all.map(|what| format!("{name} asks for {what}"))
                     .collect::<Vec<_>>()
             };

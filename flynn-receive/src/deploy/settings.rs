@@ -496,12 +496,13 @@ fn is_closed(route: &Route) -> bool {
     route.rule.as_http().is_some_and(|it| it.policy.is_closed())
 }
 
-/// Is `domain` a wildcard, below the wildcard of another app, or a name that another app may get?
+/// Is `domain` a wildcard, an IP address, below the wildcard of another app, or a name that another app may get?
 fn concerns_others(domain: &str, app: &App, wildcards: &[&str], shared: Option<&str>) -> bool {
     let domain = format!(".{}", domain.trim_end_matches('.').to_ascii_lowercase());
     let is_in = |parent: &str| domain.ends_with(&format!(".{parent}"));
     let is_own = |shared| is_in(&format!("{}.{shared}", app.first_name()));
     domain.contains('*')
+        || domain.bytes().all(|it| it == b'.' || it.is_ascii_digit())
         || wildcards.iter().any(|it| is_in(it))
         || shared.is_some_and(|it| is_in(it) && !is_own(it))
 }

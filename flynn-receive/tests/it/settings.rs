@@ -97,6 +97,7 @@ async fn what_flynn_toml_says_is_applied() {
         ("*.example.test", false),
         ("Later.flynn.local.", false),
         ("flynn.local", false),
+        ("203.0.113.10", false),
         ("admin.tiny.flynn.local", true),
     ] {
         let route = format!("route = ['{name}']");

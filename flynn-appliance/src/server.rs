@@ -169,8 +169,9 @@ impl Runner {
                     "this is one of the program's own directories under another name: find out who has renamed it, and rename it back",
                 ));
             }
-            opened.set_permissions(fs::Permissions::from_mode(0o700))?;
-            self.give_open(&opened)
+            // In this order, a directory in which the user could write never looks like a private one.
+            self.give_open(&opened)?;
+            opened.set_permissions(fs::Permissions::from_mode(0o700))
         };
         own().map_err(|source| file(dir, source))
     }

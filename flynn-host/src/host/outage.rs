@@ -53,7 +53,7 @@ pub(super) async fn watch_disk(dir: PathBuf, hang: watch::Sender<Option<String>>
         if timeout(HANG, &mut write).await.is_err() {
             let dir = dir.display();
             hang.send_replace(Some(format!(
-                "the disk of {dir} hangs: if that goes on, switch the machine off, and its jobs start on other hosts"
+                "the disk of {dir} hangs: if that goes on, switch the machine off, so that its jobs without volumes can start elsewhere"
             )));
             let _ = write.await;
             hang.send_replace(None);

@@ -398,12 +398,12 @@ impl Policy for Roles {
         }
     }
 
-    fn may_end(&self, caller: &Identity, lease_of: Option<&str>) -> bool {
-        match lease_of {
+    fn may_end(&self, caller: &Identity, holder: Option<&Identity>) -> bool {
+        match holder {
             _ if caller.role == OPERATOR => true,
-            Some(host) => host == caller.host,
-            // Members of the store grant leases to their own hosts.
-            None => caller.role != Identity::WORKER,
+            Some(holder) => holder.host == caller.host && holder.role == caller.role,
+            // A server's daemon gets its leases from its own member, and renews them at the others while its disk stalls.
+            None => caller.role == Identity::HOST,
         }
     }
 

@@ -1,6 +1,6 @@
 //! The terms in which a policy says what a caller may do with the store.
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use super::Key;
 
@@ -43,7 +43,7 @@ impl Claim {
 }
 
 /// The field of a value that names its owner.
-#[derive(Serialize, Deserialize)]
-pub(super) struct Owner {
-    pub(super) host: String,
+#[derive(Deserialize)]
+struct Owner {
+    host: String,
 }

@@ -4,17 +4,18 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use futures::{StreamExt, stream, stream::BoxStream};
+use serde::{Deserialize, Serialize};
 
 use super::{
     Access, Backend, Claim, Compare, Condition, Entry, Key, Lease, LeaseId, Limits, ListOptions,
-    Op, Page, Prefix, Revision, WatchEvent, claim::Owner, list_all,
+    Op, Page, Prefix, Revision, WatchEvent, list_all,
 };
 use crate::{Error, Identity, Result, http::Policy, registry::to_json};
 
 /// Refuses what the policy does not allow the caller. Nothing of a transaction is carried out if any part is refused.
 ///
 /// A [claim](Policy::claim) that does not hold is a [conflict](Error::Conflict), as if the transaction had a compare on
-/// it. For each lease that it grants, the key `leases/<lease>` names the host until the lease ends. Leases that
+/// it. For each lease that it grants, the key `leases/<lease>` names its holder until the lease ends. Leases that
 /// [count towards a limit](Policy::max_leases) are also listed under `leases/of/<host>/`.
 #[derive(Debug, Clone)]
 pub struct RestrictedBackend {
@@ -82,16 +83,29 @@ impl RestrictedBackend {
         })
     }
 
-    /// Whether the caller may renew or revoke the lease. `false` if its host is unknown: treat the lease as gone.
+    /// Whether the caller may renew or revoke the lease. `false` if its holder is unknown: treat the lease as gone.
     async fn may_end(&self, lease: LeaseId) -> Result<bool> {
         let entry = self.inner.get(&lease_key(lease)).await?;
-        let host = entry.and_then(|entry| Claim::owner(&entry.value));
-        match host {
-            _ if self.policy.may_end(&self.caller, host.as_deref()) => Ok(true),
-            Some(host) => Err(self.denied(format_args!("renew or end leases of {host}"))),
+        let holder = entry.and_then(|entry| serde_json::from_slice(&entry.value).ok());
+        let holder = holder.map(|Holder { host, role }| Identity {
+            host,
+            role: role.unwrap_or_else(|| self.caller.role.clone()),
+            admission: 0,
+        });
+        match holder {
+            _ if self.policy.may_end(&self.caller, holder.as_ref()) => Ok(true),
+            Some(holder) => Err(self.denied(format_args!("renew or end leases of the {holder}"))),
             None => Ok(false),
         }
     }
+}
+
+/// The value of `leases/<lease>`.
+#[derive(Serialize, Deserialize)]
+struct Holder {
+    host: String,
+    /// Servers of earlier releases leave it out. Any role on that host then counts as the holder.
+    role: Option<String>,
 }
 
 fn lease_key(lease: LeaseId) -> Key {
@@ -179,7 +193,8 @@ impl Backend for RestrictedBackend {
             value,
             lease: Some(lease.id),
         };
-        let mut puts = vec![put(lease_key(lease.id), to_json(&Owner { host }))];
+        let role = Some(self.caller.role.clone());
+        let mut puts = vec![put(lease_key(lease.id), to_json(&Holder { host, role }))];
         if let Some(list) = list {
             puts.push(put(Key::parse(format!("{list}{}", lease.id))?, "".into()));
         }
@@ -244,7 +259,7 @@ mod tests {
             }
         }
 
-        fn may_end(&self, _: &Identity, _: Option<&str>) -> bool {
+        fn may_end(&self, _: &Identity, _: Option<&Identity>) -> bool {
             false
         }
     }

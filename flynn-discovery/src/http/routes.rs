@@ -53,9 +53,9 @@ pub trait Policy: fmt::Debug + Send + Sync + 'static {
     /// The further condition for this change, beside that the caller [may touch](Self::may_touch) its key.
     fn claim(&self, caller: &Identity, op: &Op) -> Claim;
 
-    /// Whether the caller may renew and revoke a lease that was granted to the host `lease_of`; `None` if it was not
-    /// granted through this API.
-    fn may_end(&self, caller: &Identity, lease_of: Option<&str>) -> bool;
+    /// Whether the caller may renew and revoke a lease that was granted to `holder`, of which only the role and the host
+    /// are known; `None` if it was not granted through this API.
+    fn may_end(&self, caller: &Identity, holder: Option<&Identity>) -> bool;
 
     /// How many leases the caller's host may have. By default, any number.
     fn max_leases(&self, _caller: &Identity) -> Option<usize> {

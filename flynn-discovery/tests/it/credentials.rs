@@ -235,8 +235,8 @@ impl Policy for Rooms {
         }
     }
 
-    fn may_end(&self, caller: &Identity, lease_of: Option<&str>) -> bool {
-        lease_of.map_or(caller.role == Identity::HOST, |host| host == caller.host)
+    fn may_end(&self, caller: &Identity, holder: Option<&Identity>) -> bool {
+        holder.map_or(caller.role == Identity::HOST, |it| it.host == caller.host)
     }
 
     fn max_leases(&self, caller: &Identity) -> Option<usize> {

@@ -3,7 +3,7 @@ use std::{collections::BTreeMap, fmt::Write as _, fs, sync::Arc};
 use axum::{body::Body, extract::Request};
 use flynn_discovery::{
     Backend, LeaderPolicy, Registry, StaticSource,
-    backend::MemoryBackend,
+    backend::{MemoryBackend, RestrictedBackend},
     credentials::Authority,
     http::{Keys, Routes, discovery_router},
 };
@@ -350,19 +350,39 @@ fn a_host_cannot_hide_a_job_by_deleting_its_status() {
     }
 }
 
-#[test]
-fn a_lease_is_ended_by_its_host_and_by_operators() {
-    let roles = roles_of_empty_cell();
-    let may = |role: &str, lease_of| {
-        let caller = identity(role, "host1");
-        roles.may_end(&caller, lease_of)
+#[tokio::test]
+async fn a_part_of_the_platform_ends_only_its_own_leases() {
+    let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+    let roles = Arc::new(roles_of_empty_cell());
+    let seen_by = |role, host| -> Arc<dyn Backend> {
+        let (store, roles) = (Arc::clone(&store), Arc::clone(&roles));
+        Arc::new(RestrictedBackend::new(store, roles, identity(role, host)))
     };
-    for role in ROLES {
-        assert!(may(role, Some("host1")), "{role}");
-        assert!(!may(role, Some("host2")), "{role}");
-        assert_eq!(may(role, None), role != Identity::WORKER, "{role}");
+    let ends = async |role, holder: &dyn Backend| {
+        let lease = holder.grant(Duration::from_secs(60)).await.unwrap().id;
+        let _ = seen_by(role, "host1").revoke(lease).await;
+        store.keep_alive(lease).await.is_err()
+    };
+    for role in ROLES.into_iter().chain([OPERATOR]) {
+        let is_operator = role == OPERATOR;
+        assert!(ends(role, &*seen_by(role, "host1")).await, "{role}");
+        let of_other_host = ends(role, &*seen_by(role, "host2")).await;
+        assert_eq!(of_other_host, is_operator, "{role}");
+        let of_database = ends(role, &*seen_by("datastores", "host1")).await;
+        assert_eq!(of_database, is_operator || role == "datastores", "{role}");
+        // A server's daemon gets its leases from the store itself.
+        let of_server = ends(role, &*store).await;
+        assert_eq!(of_server, is_operator || role == Identity::HOST, "{role}");
     }
-    assert!(may(OPERATOR, Some("host2")));
+
+    // During an upgrade, some servers name only the host.
+    let lease = store.grant(Duration::from_secs(60)).await.unwrap().id;
+    let key = Key::parse(format!("leases/{lease}")).unwrap();
+    let named = vec![Op::put(key, r#"{"host":"host1"}"#)];
+    store.commit(vec![], named).await.unwrap();
+    let [own, other] = ["host1", "host2"].map(|host| seen_by("controller", host));
+    own.keep_alive(lease).await.unwrap();
+    other.keep_alive(lease).await.unwrap_err();
 }
 
 #[tokio::test]

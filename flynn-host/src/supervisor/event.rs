@@ -128,7 +128,7 @@ pub(crate) enum Command {
     FreeEndpoint(JobId),
     /// Forget the job; its address and ports are free.
     Forget(JobId),
-    /// Make files, ports and volumes ready.
+    /// Make its address, ports and files ready.
     Prepare(Arc<Job>, u32),
     Create(Arc<Job>, Endpoint, u32),
     Start(JobId, u32),

@@ -47,7 +47,7 @@ pub(crate) struct JobState {
 pub(crate) enum Stage {
     /// Waits for its turn to start.
     Queued,
-    /// Its files, ports and volumes are being made ready.
+    /// Its address, ports and files are being made ready.
     Preparing,
     /// Its container is being made.
     Creating,

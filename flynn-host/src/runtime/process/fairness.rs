@@ -90,6 +90,7 @@ pub(super) struct Watcher {
 
 impl Watcher {
     pub(super) fn start() -> Self {
+        lift_epoll_limit();
         let (running, dropped) = mpsc::channel();
         let watch = move || {
             let (mut marked, mut pause) = (None, LEAST_PAUSE);
@@ -105,6 +106,14 @@ impl Watcher {
             tracing::warn!(%error, "could not start the thread that watches the apps' cgroups");
         }
         Self { _running: running }
+    }
+}
+
+/// Lifts the kernel's limit on epoll watches, if we may. It counts by user, and the jobs of all images share their users, so one app
+/// could keep the others from accepting connections. A job's limit of memory still bounds its watches.
+fn lift_epoll_limit() {
+    if number(Path::new(EPOLL_LIMIT)).is_some_and(|most| most < MANY_WATCHES) {
+        let _ = fs::write(EPOLL_LIMIT, MANY_WATCHES.to_string());
     }
 }
 
@@ -188,6 +197,9 @@ const LEAST_PAUSE: Duration = Duration::from_millis(250);
 const MOST_PAUSE: Duration = Duration::from_secs(1);
 /// Its own, and those of the dead leaders of its group and its session.
 const IDS_OF_A_PROCESS: u64 = 3;
+const EPOLL_LIMIT: &str = "/proc/sys/fs/epoll/max_user_watches";
+/// More than the memory of any machine can hold.
+const MANY_WATCHES: u64 = 1 << 40;
 const MAKE_TRIES: usize = 10;
 /// About as many threads as runc needs to start a container.
 const PROCESSES_TO_START: u64 = 16;
@@ -195,6 +207,15 @@ const PROCESSES_TO_START: u64 = 16;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn memory_runs_out_before_the_epoll_watches_of_a_user() {
+        drop(Watcher::start());
+        if File::options().write(true).open(EPOLL_LIMIT).is_ok() {
+            let most = number(Path::new(EPOLL_LIMIT));
+            assert!(most >= Some(MANY_WATCHES), "{most:?}");
+        }
+    }
 
     #[test]
     fn a_job_is_refused_in_words_where_it_could_start_no_processes() {

@@ -1,7 +1,7 @@
 //! Which endpoint gets the next request.
 
 use std::{
-    fmt,
+    fmt, ptr,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -46,17 +46,25 @@ struct BestOfTwo(Vec<Arc<Endpoint>>);
 impl Pick for BestOfTwo {
     fn pick(&self, random: u64, eligible: &dyn Fn(&Endpoint) -> bool) -> Option<&Arc<Endpoint>> {
         let (high, low) = halves(random);
-        let len = self.0.len();
-        let first = position(high, len);
-        let one = first_from(&self.0, first, eligible)?;
-        // Any but the first.
-        let second = (first + 1 + position(low, len - 1)) % len;
-        let other = first_from(&self.0, second, eligible)?;
-        Some(if other.in_flight() < one.in_flight() {
-            other
-        } else {
-            one
-        })
+        let one = self.draw(high, eligible)?;
+        let other = self.draw(low, |it| !ptr::eq(it, &**one) && eligible(it));
+        let less_loaded = other.filter(|it| it.in_flight() < one.in_flight());
+        Some(less_loaded.unwrap_or(one))
+    }
+}
+
+impl BestOfTwo {
+    /// One of the eligible endpoints, each with the same chance.
+    fn draw(&self, random: u32, eligible: impl Fn(&Endpoint) -> bool) -> Option<&Arc<Endpoint>> {
+        let (position, random) = below(self.0.len(), random);
+        let first = self.0.get(position)?;
+        if eligible(first) {
+            return Some(first);
+        }
+        let all = || self.0.iter().filter(|it| eligible(it));
+        let (position, _) = below(all().count(), random);
+        // Not `nth`: one may have been ejected since they were counted.
+        all().take(position + 1).last()
     }
 }
 
@@ -82,31 +90,16 @@ struct Round {
 
 impl Pick for Round {
     fn pick(&self, _random: u64, eligible: &dyn Fn(&Endpoint) -> bool) -> Option<&Arc<Endpoint>> {
-        if self.endpoints.is_empty() {
-            return None;
-        }
+        let all = || self.endpoints.iter().filter(|it| eligible(it));
         let turn = self.next.fetch_add(1, Ordering::Relaxed);
-        first_from(&self.endpoints, turn % self.endpoints.len(), eligible)
+        all().take(turn.checked_rem(all().count())? + 1).last()
     }
 }
 
-/// The first eligible endpoint at or after position `from`, going round once.
-fn first_from<'e>(
-    endpoints: &'e [Arc<Endpoint>],
-    from: usize,
-    eligible: &dyn Fn(&Endpoint) -> bool,
-) -> Option<&'e Arc<Endpoint>> {
-    let (before, after) = endpoints.split_at_checked(from)?;
-    after
-        .iter()
-        .chain(before)
-        .find(|endpoint| eligible(endpoint))
-}
-
-/// A position below `len` from half of a random number, without the bias of a remainder.
-fn position(random: u32, len: usize) -> usize {
-    let len = u64::try_from(len).unwrap_or(u64::MAX);
-    usize::try_from((u64::from(random) * len) >> 32).unwrap_or(0)
+/// A random position below `len`, and a random number that does not depend on it.
+fn below(len: usize, random: u32) -> (usize, u32) {
+    let (position, rest) = halves(u64::from(random) * len as u64);
+    (position as usize, rest)
 }
 
 /// The two halves of a random number.

@@ -128,6 +128,11 @@ impl Endpoint {
         self.http2_pool.as_ref()
     }
 
+    /// Is it asked as an instance with this `proto` must be?
+    pub(crate) fn speaks(&self, proto: &str) -> bool {
+        self.http2_pool.is_some() == (proto == HTTP2)
+    }
+
     /// Drops the pooled connections: one was dead, so the others probably are too.
     pub(crate) fn distrust_idle(&self) {
         self.pool.clear();

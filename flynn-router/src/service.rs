@@ -360,6 +360,7 @@ impl Follower {
         let trial = trial.and_then(|percent| percent.parse().ok());
         let same = |e: &&Arc<Endpoint>| {
             (e.id(), e.addr(), e.is_near(), e.trial_percent()) == (id, addr, is_near, trial)
+                && e.speaks(&instance.proto)
         };
         match old.endpoints.iter().find(same) {
             Some(endpoint) => Arc::clone(endpoint),

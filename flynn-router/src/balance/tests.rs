@@ -47,6 +47,24 @@ fn everybody_gets_a_fair_share() {
 }
 
 #[test]
+fn the_eligible_get_fair_shares_wherever_they_are_in_the_list() {
+    let endpoints = endpoints(9);
+    let pick = LeastLoaded.rebuild(&endpoints);
+    let mut shares = [0; 3];
+    for random in numbers().take(3000) {
+        let chosen = pick.pick(random, &|it| it.addr().port() <= 3).unwrap();
+        shares[usize::from(chosen.addr().port()) - 1] += 1;
+    }
+    assert!(shares.iter().all(|n| (800..1200).contains(n)), "{shares:?}");
+
+    let _load = endpoints[0].begin();
+    for random in numbers().take(3000) {
+        let chosen = pick.pick(random, &|it| it.addr().port() <= 3).unwrap();
+        assert_ne!(chosen.id(), endpoints[0].id());
+    }
+}
+
+#[test]
 fn of_none_none_is_chosen() {
     for balancer in balancers() {
         assert!(

@@ -182,6 +182,27 @@ async fn what_is_known_stays_when_the_source_is_lost() {
     assert_eq!(service.view().endpoints.len(), 1);
 }
 
+#[tokio::test]
+async fn an_instance_that_changes_its_protocol_is_a_new_endpoint() {
+    let context = ServiceContext {
+        source: Arc::new(Lost(false.into())),
+        balancer: Arc::new(LeastLoaded),
+        key: CookieKey::new([0; 32]),
+        zone: None,
+        counters: Arc::default(),
+    };
+    let service = Service::start(name(), context.clone());
+    service.known().await;
+    let set = StaticSource::new().with(name(), ["127.0.0.1:1"]);
+    let set = set.follow(&name()).next().await.unwrap().unwrap();
+    let mut instance = Instance::clone(&set.instances[0]);
+    instance.proto = "h2c".to_owned();
+    let (state, view) = (Arc::clone(&service.state), service.view());
+    let addr = view.endpoints[0].addr();
+    let endpoint = Follower { context, state }.endpoint(&view, &instance, addr);
+    assert!(endpoint.http2_pool().is_some());
+}
+
 #[test]
 fn names_that_get_no_answer_are_waited_for_together() {
     let runtime = tokio::runtime::Builder::new_current_thread()

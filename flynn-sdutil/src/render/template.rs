@@ -14,6 +14,7 @@ use minijinja::{
     Environment, ErrorKind, UndefinedBehavior, Value, context, syntax::SyntaxConfig, value::Serde,
 };
 use parking_lot::Mutex;
+use percent_encoding::percent_decode_str;
 
 use crate::{Error, Result};
 
@@ -223,6 +224,11 @@ pub(crate) fn routes(mut routes: Vec<Route>) -> Value {
         if has_rules(rule) {
             let patterns = odd_patterns.entry(root_domain(rule, &roots)).or_default();
             patterns.push(odd_pattern(rule));
+            // The route's own path may be the odd spelling.
+            let plain = percent_decode_str(rule.path.as_str()).decode_utf8_lossy();
+            if plain != rule.path.as_str() {
+                patterns.push(path_pattern(rule, &plain));
+            }
         }
     }
     let route = |route: &Route| {
@@ -236,7 +242,7 @@ pub(crate) fn routes(mut routes: Vec<Route>) -> Value {
             Rule::Http(rule) => context! {
                 domain => rule.domain.as_str(),
                 path => rule.path.as_str(),
-                pattern => prefix_pattern(rule, rule.path.as_str()) + "([/?]|$)",
+                pattern => path_pattern(rule, rule.path.as_str()),
                 odd_patterns => odd_patterns.remove(root_domain(rule, &roots)).unwrap_or_default(),
                 sticky => rule.sticky,
                 has_rules => has_rules(rule),
@@ -280,6 +286,11 @@ fn odd_pattern(rule: &HttpRule) -> String {
         }
     }
     pattern + ")"
+}
+
+/// A regular expression for the requests to a route's hosts for `path`, or for a path below it.
+fn path_pattern(rule: &HttpRule, path: &str) -> String {
+    prefix_pattern(rule, path) + "([/?]|$)"
 }
 
 /// A regular expression for the hosts of a route, followed by `path`. No character of it has a meaning between quotes,

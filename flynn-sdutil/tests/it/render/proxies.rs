@@ -301,6 +301,10 @@ async fn jobs_come_and_go(
         Route::http(domain("*.team.corp.test"), service("shop-api")),
         Route::http(domain("part.corp.test"), service("shop-api"))
             .with_path(PathPrefix::parse("/a").unwrap()),
+        Route::http(domain("plain.test"), service("shop-web")),
+        Route::http(domain("plain.test"), service("shop-web"))
+            .with_path(PathPrefix::parse("/my%2Dadmin").unwrap())
+            .with_policy(rules.clone()),
         Route::http(domain("menu.test"), service("wild"))
             .with_path(PathPrefix::parse("/caf%C3%A9").unwrap())
             .with_policy(rules),
@@ -371,6 +375,8 @@ async fn jobs_come_and_go(
         ("shop.test", "/admin\\x", 404, "no route leads here"),
         ("shop.test", "/admin/open/..", 404, "no route leads here"),
         ("menu.test", "/caf%c3%a9", 404, "no route leads here"),
+        ("plain.test", "/my-admin", 404, "no route leads here"),
+        ("plain.test", "/my-admins", 200, "four"),
         ("shop.test", "/admin/open", 200, "four"),
         ("shop.test", "/.well-known/a%20b", 200, "four"),
         ("shop.test", "/?to=//%61dmin", 200, "four"),

@@ -279,7 +279,7 @@ impl Redis {
 
     /// Does a finished data directory lack the log that even an empty server writes? Redis does not load an `.rdb` file instead.
     fn has_lost_log(&self) -> bool {
-        let name = self.setting("appendfilename", "appendonly.aof");
+        let name = self.log_name();
         let dir = self.log_dir();
         // Redis 6 has one file. Redis 7 ignores a directory without a manifest.
         let logs = [self.data().join(name), dir.join(format!("{name}.manifest"))];
@@ -312,6 +312,10 @@ impl Redis {
                 let _ = remove(&file.path());
             }
         }
+    }
+
+    fn log_name(&self) -> &str {
+        self.setting("appendfilename", "appendonly.aof")
     }
 
     fn log_dir(&self) -> PathBuf {

@@ -242,7 +242,7 @@ impl Dump for Redis {
     async fn load(&self, from: &mut (dyn AsyncRead + Send + Unpin)) -> Result<()> {
         self.create_empty()?;
         // The server takes the dump for a log of an earlier release, which begins like this.
-        let path = self.data().join("appendonly.aof");
+        let path = self.data().join(self.log_name());
         let written = async {
             let mut log = File::from_std(self.runner.create(&path)?);
             copy(from, &mut log).await?;

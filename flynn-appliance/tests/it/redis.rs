@@ -353,6 +353,28 @@ async fn a_member_that_has_copied_nothing_begins_with_the_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_backup_is_loaded_whatever_the_log_is_called() {
+    let servers = Servers::new(241);
+    let blobs = FsBlobStore::open(servers.dir.path().join("blobs")).await;
+    let service = ServiceName::parse("db").unwrap();
+    let archive = Archive::new(Arc::new(blobs.unwrap()), &service, Secret::new(SECRET));
+    let server = async |number| {
+        let server = servers.server(number).await.with_archive(archive.clone());
+        server.with_setting("appendfilename", "shop.aof")
+    };
+    let lost = server(1).await;
+    lost.lead(&Writes::Alone).await.unwrap();
+    assert_eq!(ask(&lost, &["set", "kept", "yes"]), "OK");
+    lost.back_up_now(&lost.addr().to_string()).await.unwrap();
+    lost.stop(Stop::AtOnce).await.unwrap();
+
+    let new = server(2).await;
+    new.create().await.unwrap();
+    new.lead(&Writes::Alone).await.unwrap();
+    assert_eq!(ask(&new, &["get", "kept"]), "yes");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_large_redis_gets_a_copy() {
     let (servers, backend) = (Servers::new(89), Arc::new(MemoryBackend::new()));
     let settings = Settings::new(ServiceName::parse("db").unwrap()).with_lease(DEADLINE);

@@ -474,11 +474,14 @@ async fn list(data_dir: &Path, format: Format) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Refuses the name of an app's service, also of one without jobs: the app's routes would lead to the operator's jobs.
+/// Refuses the name of a service of the platform or of an app, also of one without jobs: the app's routes would lead to the operator's jobs.
 async fn check_service_name(operator: &Operator, name: &ServiceName) -> Result<()> {
     // An admin may have given an app a route to a service that the operator runs already.
     if ServiceStatus::of(&*operator.state().await?, name).is_ok() {
         return Ok(());
+    }
+    if flynn_controller::Store::is_platform_service(name.as_str()) {
+        anyhow::bail!("the service {name} belongs to the platform: choose another name");
     }
     let apps = flynn_controller::Store::new(Arc::clone(operator.backend()));
     if let Some(app) = apps.owner_of_service(name.as_str()).await? {

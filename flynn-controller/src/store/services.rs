@@ -21,6 +21,15 @@ const PLATFORM: [&str; 10] = [
 ];
 
 impl Store {
+    /// Whether this name of a service is reserved for the platform.
+    #[must_use]
+    pub fn is_platform_service(service: &str) -> bool {
+        let of_provider = service.strip_prefix(SERVICE);
+        PLATFORM.contains(&service)
+            || is_redis_database(service)
+            || of_provider.is_some_and(|rest| rest.starts_with('-'))
+    }
+
     /// The app that a service belongs to, if it belongs to any.
     pub async fn owner_of_service(&self, service: &str) -> Result<Option<App>> {
         let claim = owner_key(service)?;
@@ -37,12 +46,7 @@ impl Store {
         app: &App,
         service: &str,
     ) -> Result<Option<String>> {
-        let is_platform = PLATFORM.contains(&service)
-            || is_redis_database(service)
-            || service
-                .strip_prefix(SERVICE)
-                .is_some_and(|rest| rest.starts_with('-'));
-        if is_platform && !app.is_system() {
+        if Self::is_platform_service(service) && !app.is_system() {
             return Ok(Some("the platform".to_owned()));
         }
         let claim = owner_key(service)?;

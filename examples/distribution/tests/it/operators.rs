@@ -191,6 +191,11 @@ fn an_operators_jobs_do_not_join_a_service_that_an_app_has_a_route_to(
         &cluster.flynn_host(0, &run).output()?,
         &["belongs to app lurker"],
     )?;
+    let run = ["run", "--name", "blobstore", "sleep", "1000"];
+    refused(
+        &cluster.flynn_host(0, &run).output()?,
+        &["belongs to the platform"],
+    )?;
 
     // An admin may publish an operator's service, and the operator may still change it.
     let run = |count| {

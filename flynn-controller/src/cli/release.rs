@@ -169,7 +169,7 @@ fn change(before: Option<&Release>, release: &Release) -> Option<String> {
     if release.artifacts != before.artifacts {
         let commit = release.meta.get(Release::COMMIT);
         changes.push(commit.map_or_else(
-            || "artifacts".to_owned(),
+            || "new code".to_owned(),
             |commit| format!("commit {}", commit.get(..8).unwrap_or(commit)),
         ));
     } else if release.processes != before.processes {

@@ -360,19 +360,19 @@ impl Platform {
         if job.release_env && !release.id.is_empty() && release.app_id != app.id {
             return Err(Error::invalid("release", "belongs to another app"));
         }
-        // The receiver bounds a build's processes. Its other limits may exceed those of the hosts, as it reserves little.
-        if let Some(wanted) = job
-            .resources
-            .as_ref()
-            .filter(|_| !self.caller.is_receiver())
-        {
+        if let Some(wanted) = &job.resources {
             let own = release
                 .processes
                 .values()
                 .filter(|_| release.app_id == app.id);
             let before: Vec<_> = own.map(|it| &it.resources).collect();
-            let state = self.cluster.snapshot().await?;
-            self.check_limits(&state, "the job", wanted, &before)?;
+            if self.caller.is_receiver() {
+                // The receiver bounds a build's processes. Its other limits may exceed those of the hosts, as it reserves little.
+                super::limits::check_least_cpu("the build", wanted, &before)?;
+            } else {
+                let state = self.cluster.snapshot().await?;
+                self.check_limits(&state, "the job", wanted, &before)?;
+            }
         }
         let artifacts = self.artifacts_of(&release, job).await?;
         let ids: Vec<_> = artifacts.iter().map(|it| it.id.clone()).collect();

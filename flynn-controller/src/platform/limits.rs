@@ -47,20 +47,30 @@ impl Platform {
             let wanted = format!("{wanted} thousandths of a processor");
             return refused(wanted, cpu.to_string());
         }
-        let cpu = |of: &ProcessResources| of.cpu?.limit;
-        if let Some(wanted @ 1..MIN_CPU) = cpu(wanted)
-            && !before.iter().any(|it| cpu(it) == Some(wanted))
-        {
-            return Err(Error::refused(format!(
-                "the cpu of {name} counts thousandths of a processor, and must be at least {MIN_CPU}: write {wanted}000 for {wanted} processors"
-            )));
-        }
+        check_least_cpu(name, wanted, before)?;
         if raised_above(MAX_PROCESSES, |it| it.max_procs).is_some() {
             let what = format!("{name} asks for more than {MAX_PROCESSES} processes");
             self.require_for(&what, Role::Operator, &Place::CLUSTER)?;
         }
         Ok(())
     }
+}
+
+/// Refuses next to no processor time, unless one of `before` has as little.
+pub(super) fn check_least_cpu(
+    name: &str,
+    wanted: &ProcessResources,
+    before: &[&ProcessResources],
+) -> Result<()> {
+    let cpu = |of: &ProcessResources| of.cpu?.limit;
+    if let Some(wanted @ 1..MIN_CPU) = cpu(wanted)
+        && !before.iter().any(|it| cpu(it) == Some(wanted))
+    {
+        return Err(Error::refused(format!(
+            "the cpu of {name} counts thousandths of a processor, and must be at least {MIN_CPU}: write {wanted}000 for {wanted} processors"
+        )));
+    }
+    Ok(())
 }
 
 /// Refuses to lower the memory of a part of the platform so far that it would start, and then be killed under load. The command that

@@ -148,6 +148,19 @@ async fn a_quota_counts_the_memory_that_jobs_and_large_builds_may_use() {
 }
 
 #[tokio::test]
+async fn a_build_with_processors_in_the_wrong_unit_is_refused() {
+    let world = World::with_hosts(1).await;
+    with_three_gibs(&world).await;
+    let build = NewJob {
+        resources: serde_json::from_str(r#"{"cpu": {"limit": 2}}"#).unwrap(),
+        ..command("sleep")
+    };
+    let receiver = world.platform.for_caller(Caller::holder("receive"));
+    let refused = receiver.run("shop", &build).await.unwrap_err();
+    assert!(refused.to_string().contains("write 2000"), "{refused}");
+}
+
+#[tokio::test]
 async fn a_release_command_counts_where_it_may_use_more_memory_than_the_apps_jobs() {
     let world = World::with_hosts(1).await;
     let platform = &world.platform;

@@ -168,7 +168,8 @@ echo "this host has no file server: put flynn-receive on the PATH, or its path i
 exit 127
 STARTER
     chmod +x .flynn/static-server
-    say "Serving $(find -L "$1" -type f | wc -l | tr -d ' ') files"
+    count=$(find -L "$1" -type f | wc -l | tr -d ' ')
+    if [ "$count" = 1 ]; then say "Serving 1 file"; else say "Serving $count files"; fi
 }
 
 # The language of an app that none of our buildpacks builds.

@@ -10,8 +10,8 @@ use std::{collections::HashSet, time::Duration};
 use flynn_controller::{
     http::{Client, LogQuery},
     model::{
-        App, Counts, Deployment, DeploymentEvent, DeploymentStatus, LogLine, NewDeployment,
-        ProcessType, Release,
+        App, Counts, Deployment, DeploymentEvent, DeploymentStatus, JobState, LogLine,
+        NewDeployment, ProcessType, Release,
     },
 };
 use flynn_sched::shell_word;
@@ -319,11 +319,10 @@ impl Deployer {
                 }
                 event = events.next() => event,
             };
-            let event = event
-                .ok_or_else(|| Error::refused("the deployment could not be followed to its end"))?;
-            let mut event = event.map_err(|e| {
-                Error::upstream("the deployment could not be followed to its end", e)
-            })?;
+            let lost =
+                "the deployment could not be followed, and may go on (`flynn deployment` shows it)";
+            let event = event.ok_or_else(|| Error::refused(lost))?;
+            let mut event = event.map_err(|e| Error::upstream(lost, e))?;
             let is_command = event.job_type == ProcessType::RELEASE;
             if !is_command_over && (is_command || event.status.is_final()) {
                 is_command_over = true;
@@ -425,7 +424,12 @@ fn describe(event: &DeploymentEvent) -> Option<String> {
         return Some("       Paused: `flynn deployment resume` lets it go on".to_owned());
     }
     let state = event.job_state?;
-    Some(format!("       {} job {state}", event.job_type))
+    Some(match state {
+        JobState::Down if event.job_type == ProcessType::RELEASE => {
+            "       release job ended".to_owned()
+        }
+        _ => format!("       {} job {state}", event.job_type),
+    })
 }
 
 const POLL: Duration = Duration::from_millis(200);

@@ -105,17 +105,22 @@ impl StaticServer {
         } else if path.ends_with('/') {
             return Found::Nothing;
         }
-        match real.extension() {
-            Some(ending)
-                if ["php", "phtml"]
-                    .iter()
-                    .any(|it| ending.eq_ignore_ascii_case(it)) =>
-            {
-                Found::Nothing
-            }
-            _ => Found::File(real),
+        if is_php(&real) {
+            Found::Nothing
+        } else {
+            Found::File(real)
         }
     }
+}
+
+/// Is it source of PHP, or an editor's copy of it? That may hold passwords.
+fn is_php(file: &Path) -> bool {
+    let name = file.to_string_lossy().to_ascii_lowercase();
+    let copies = ["~", ".bak", ".old", ".orig", ".save"];
+    let original = copies.iter().find_map(|it| name.strip_suffix(it));
+    let name = original.unwrap_or(&name);
+    let name = name.trim_end_matches(|it: char| it.is_ascii_digit());
+    name.ends_with(".php") || name.ends_with(".phtml")
 }
 
 enum Found {

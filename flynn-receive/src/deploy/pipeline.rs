@@ -190,7 +190,7 @@ impl Pipeline {
     /// # Errors
     ///
     /// [`Error::Refused`] with a sentence for the pusher; [`Error::Stopped`] when `over` is cancelled before the deployment is
-    /// complete. The previous release still runs.
+    /// complete. The previous release still runs, unless the error says that the deployment may go on.
     pub(crate) async fn deploy(
         &self,
         turn: &Turn,

@@ -446,9 +446,10 @@ impl Limit {
     fn change(&self, resources: &mut ProcessResources, of: &str, is_trusted: bool) -> Result<()> {
         let mut usual = ProcessResources::default();
         usual.fill_defaults();
+        usual.max_procs.get_or_insert_default().limit = Some(USUAL_PROCESSES);
         for (slot, limit) in self.parse(of)? {
             let most = [&mut usual, &mut *resources].map(|it| slot(it).and_then(|it| it.limit));
-            let most = most.into_iter().flatten().max().unwrap_or(USUAL_PROCESSES);
+            let most = most.into_iter().flatten().max().unwrap_or_default();
             if limit > most && !is_trusted {
                 // A push does not keep the limits of its build.
                 let remedy = match of == ProcessType::BUILD {
@@ -600,6 +601,17 @@ mod tests {
             .processes
             .insert("web".to_owned(), ProcessType::default());
         settings.change(&mut release, true).unwrap();
+    }
+
+    #[test]
+    fn a_webhook_may_raise_a_lowered_limit_up_to_the_default() {
+        let raise = |resources, pids: i64| {
+            let settings = Settings::parse(&format!("[limit.slugbuilder]\nmax_pids = {pids}"));
+            settings.unwrap().build_resources(resources, false)
+        };
+        let lowered = raise(ProcessResources::default(), 100).unwrap();
+        let usual = raise(lowered, USUAL_PROCESSES).unwrap();
+        raise(usual, USUAL_PROCESSES + 1).unwrap_err();
     }
 
     #[test]

@@ -31,7 +31,7 @@ pub(super) fn copy_for(own: &Path, below: &Path) -> io::Result<()> {
         Ok(())
     })?;
     let named = |language: &str| {
-        scripted.contains(language) || app.join(format!(".profile.d/{language}.sh")).exists()
+        scripted.contains(language) || has_file(&app, &format!(".profile.d/{language}.sh"))
     };
     let mut chosen = BTreeSet::new();
     let languages = LANGUAGES.iter().filter(|(language, paths)| {
@@ -51,7 +51,7 @@ pub(super) fn copy_for(own: &Path, below: &Path) -> io::Result<()> {
         let java = fs::canonicalize("/usr/bin/java")?;
         copy(java.ancestors().nth(2).unwrap_or(&java), &[below])?;
     }
-    if own.join("app/.flynn/static-server").exists() {
+    if has_file(&app, ".flynn/static-server") {
         // It is looked for by this name.
         let server = below.join("usr/bin/flynn-receive");
         // Not by its path, where a new package may have replaced it.
@@ -61,6 +61,13 @@ pub(super) fn copy_for(own: &Path, below: &Path) -> io::Result<()> {
     let mut libraries = BTreeSet::new();
     for_each_file(&app, &mut |file| add_libraries(file, &mut libraries))?;
     copy_named(&libraries, &[below, own])
+}
+
+/// Has the slug this file? Links do not count: they would tell its maker which files this machine has.
+fn has_file(app: &Path, file: &str) -> bool {
+    let is_real =
+        |path: &Path| fs::symlink_metadata(app.join(path)).is_ok_and(|it| !it.is_symlink());
+    Path::new(file).ancestors().all(is_real)
 }
 
 /// Visits all regular files below a directory. A list of their paths might not fit into memory.
@@ -284,6 +291,20 @@ mod tests {
         let found_in = |root: &Path| places.map(|it| root.join(it).exists());
         let [local, debian] = found_in(Path::new("/"));
         assert_eq!(found_in(&below), [local, debian && !local]);
+    }
+
+    #[test]
+    fn a_link_in_a_slug_does_not_tell_whether_the_host_has_a_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let [own, below] = ["own", "below"].map(|name| dir.path().join(name));
+        for (dir, link) in [(".profile.d", "node.sh"), (".flynn", "static-server")] {
+            fs::create_dir_all(own.join("app").join(dir)).unwrap();
+            symlink("/etc/passwd", own.join("app").join(dir).join(link)).unwrap();
+        }
+        copy_for(&own, &below).unwrap();
+        for program in ["local/bin/node", "bin/node", "bin/flynn-receive"] {
+            assert!(!below.join("usr").join(program).exists(), "{program}");
+        }
     }
 
     #[test]

@@ -121,6 +121,9 @@ async fn the_source_of_php_is_not_served() {
         ("forms/mail.php", "secret"),
         ("OLD.PHP", "secret"),
         ("a.phtml", "secret"),
+        ("mail.php.bak", "secret"),
+        ("mail.php5~", "secret"),
+        ("index.php.html", "a saved page"),
     ])
     .await;
     for path in [
@@ -128,10 +131,13 @@ async fn the_source_of_php_is_not_served() {
         "/forms/mail.ph%70",
         "/OLD.PHP",
         "/a.phtml",
+        "/mail.php.bak",
+        "/mail.php5~",
     ] {
         let status = site.status(&format!("GET {path} HTTP/1.1")).await;
         assert_eq!(status, "404", "{path}");
     }
+    assert_eq!(site.status("GET /index.php.html HTTP/1.1").await, "200");
 }
 
 #[tokio::test]

@@ -148,7 +148,7 @@ async fn php_serves_the_pages_of_directories_and_knows_its_visitors() {
             "public/who.php",
             "<?= $_SERVER['HTTPS'], ' ', $_SERVER['REMOTE_ADDR'];",
         );
-    let sources = ["view.phtml", "OLD.PHP", "old.php5"];
+    let sources = ["view.phtml", "OLD.PHP", "old.php5", "a.php.bak", "a.php~"];
     for name in sources {
         site.file(&format!("public/{name}"), "<?php // secret");
     }

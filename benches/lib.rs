@@ -22,6 +22,10 @@ mod program;
 #[path = "lib/report.rs"]
 mod report;
 
+// Only benches use it, and Cargo would call it unused.
+#[cfg(feature = "programs")]
+use flynn_demo as _;
+
 pub use docker::Docker;
 pub use program::{Program, cpu_seconds, free_port, kib, kill_families, version};
 pub use report::{Better, Metric, Report, Row, workspace_root};

@@ -177,6 +177,14 @@ impl Postgres {
         self
     }
 
+    /// With each user but `flynn` let only into the database of its own name. Without this, the owner of a database can grant other
+    /// users access, which a new password does not end.
+    #[must_use]
+    pub fn with_private_databases(mut self) -> Self {
+        self.settings.databases = "sameuser";
+        self
+    }
+
     fn data(&self) -> PathBuf {
         self.settings.dir.join("data")
     }

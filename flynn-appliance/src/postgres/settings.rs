@@ -41,6 +41,8 @@ pub(super) struct Settings {
     pub(super) has_private_copies: bool,
     /// The users who may log in, as `pg_hba.conf` lists them.
     pub(super) users: String,
+    /// The databases that they may enter, as it lists them. [`USER`] enters all.
+    pub(super) databases: &'static str,
 }
 
 /// A server's certificate, as PEM.
@@ -65,6 +67,7 @@ impl Settings {
             memory_per_connection: None,
             has_private_copies: false,
             users: "all".to_owned(),
+            databases: "all",
         }
     }
 
@@ -173,7 +176,8 @@ impl Settings {
         let is_private = self.has_private_copies && writes.is_none();
         let users = if is_private { USER } else { &self.users };
         let rules = format!(
-            "host all {users} all scram-sha-256\nhost replication {USER} all scram-sha-256\n"
+            "host all,replication {USER} all scram-sha-256\nhost {} {users} all scram-sha-256\n",
+            self.databases
         );
         runner.write(&self.dir.join(ACCESS), &rules)
     }

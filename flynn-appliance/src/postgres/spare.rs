@@ -25,6 +25,7 @@ impl Postgres {
             archive_mode: None,
             // Apps have their passwords here, too, and jobs may share the host's loopback.
             users: USER.to_owned(),
+            databases: "all",
             ..self.settings.clone()
         };
         settings.set("shared_buffers", "64MB");

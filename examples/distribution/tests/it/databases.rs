@@ -35,6 +35,19 @@ fn an_app_gets_one_in_one_command_and_keeps_it_when_the_primary_dies(
         cluster.flynn(&psql)
     };
     ask("create table todo as select 'buy milk' as what")?;
+
+    // A grant would outlast the role of the developer who made it, and a new password.
+    pushed(cluster, "toy")?;
+    cluster.add_database("toy", "postgres")?;
+    let name = ask("select current_database()")?;
+    ask(&format!("grant connect on database {name} to public"))?;
+    let enter = format!("\\connect {}", name.trim());
+    let entered = cluster.flynn(&["-a", "toy", "pg", "psql", "--", "-c", &enter]);
+    let refusal = entered
+        .err()
+        .context("toy gets into the database of todo")?;
+    says(&format!("{refusal:#}"), &["pg_hba.conf"])?;
+
     let primary = ask("select inet_server_addr()")?;
     let mut hosts = cluster.bed.hosts().iter();
     let host = hosts.find(|host| host.addr.to_string() == primary.trim());

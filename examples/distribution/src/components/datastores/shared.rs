@@ -119,6 +119,7 @@ pub(super) fn postgres(place: Place<'_>, tls: Tls) -> Result<Started> {
     let server = Postgres::new(&*place.data_dir, addr, place.secret.clone())?
         .with_archive(cluster.archive.clone())
         .with_private_copies()
+        .with_private_databases()
         .with_tls(tls);
     let server = match variable("FLYNN_MEMORY_BYTES") {
         Ok(bytes) => server.with_memory_per_connection(bytes.parse::<u64>()? / 2),

@@ -44,7 +44,7 @@ impl fmt::Debug for Roles {
 }
 
 /// What a role may do, and the keys of the store that it may read and write. `{host}` is the host it is on. `{hash}` is one key that
-/// the caller must name: it cannot list them, and learns a hash only from a record that it may read.
+/// the caller must name: it cannot list them, and learns a hash only from a record that it may read. `{id}` is any letters and digits.
 struct Role {
     rights: &'static [Right],
     reads: &'static [&'static str],
@@ -164,7 +164,7 @@ fn role(name: &str) -> Role {
                 "services/mariadb/",
                 "services/mongodb/",
                 "services/postgres/",
-                "services/redis-*",
+                "services/redis-db{id}/",
             ],
         },
         _ => Role {
@@ -335,8 +335,11 @@ impl Policy for Roles {
                 let hash = keys.strip_prefix(dir);
                 return hash.is_some_and(|hash| !hash.is_empty() && !hash.contains('/'));
             }
-            match allowed.strip_suffix('*') {
-                Some(start) => keys.starts_with(start),
+            match allowed.strip_suffix("{id}/") {
+                Some(start) => {
+                    let id = keys.strip_prefix(start).and_then(|it| it.split_once('/'));
+                    id.is_some_and(|(id, _)| id.bytes().all(|it| it.is_ascii_alphanumeric()))
+                }
                 None if allowed.ends_with('/') => keys.starts_with(&allowed),
                 None => keys == allowed,
             }
@@ -402,7 +405,7 @@ impl Policy for Roles {
         match holder {
             _ if caller.role == OPERATOR => true,
             Some(holder) => holder.host == caller.host && holder.role == caller.role,
-            // A server's daemon gets its leases from its own member, and renews them at the others while its disk stalls.
+            // A daemon with a member gets its leases from that member, and renews them at the others while its disk stalls.
             None => caller.role == Identity::HOST,
         }
     }

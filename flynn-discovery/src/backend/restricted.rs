@@ -90,7 +90,7 @@ impl RestrictedBackend {
         let holder = holder.map(|Holder { host, role }| Identity {
             host,
             role: role.unwrap_or_else(|| self.caller.role.clone()),
-            admission: 0,
+            admission: self.caller.admission,
         });
         match holder {
             _ if self.policy.may_end(&self.caller, holder.as_ref()) => Ok(true),

@@ -385,6 +385,17 @@ async fn a_part_of_the_platform_ends_only_its_own_leases() {
     other.keep_alive(lease).await.unwrap_err();
 }
 
+#[test]
+fn databases_register_under_no_name_of_an_app() {
+    let (roles, caller) = (roles_of_empty_cell(), identity("datastores", "host1"));
+    let may = |service| {
+        let key = format!("services/{service}/instances/1");
+        roles.may_touch(&caller, Access::Write, &key)
+    };
+    assert!(may("redis-db0a1b"));
+    assert!(!may("redis-cache-web") && !may("redis-db0a1b-web"));
+}
+
 #[tokio::test]
 async fn a_worker_reads_what_its_own_jobs_need() {
     let roles = roles_of_empty_cell();

@@ -93,7 +93,8 @@ impl Platform {
 
     /// The place that a request names, if the caller has this role in it.
     pub(crate) async fn place_for(&self, role: Role, named: &Place) -> Result<Place> {
-        match (&named.app, &named.team) {
+        // A place with only the name of an app must not stand for the cluster.
+        match (named.app.as_ref().or(named.app_name.as_ref()), &named.team) {
             (Some(app), _) => Ok(Place::from(&self.app_for(role, app).await?)),
             (None, Some(team)) => Ok(Place::team(self.team_for(role, team).await?.name)),
             (None, None) => self.require(role, named).map(|()| Place::CLUSTER),

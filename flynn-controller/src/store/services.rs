@@ -7,7 +7,7 @@ use crate::{Result, model::App, provider::SERVICE};
 
 /// The services of the platform. No user's app may have one of these names, even while nobody has it: whoever answers
 /// under it is sent keys.
-const PLATFORM: [&str; 10] = [
+const PLATFORM: [&str; 11] = [
     "blobstore",
     "controller",
     "flynn-host",
@@ -16,6 +16,7 @@ const PLATFORM: [&str; 10] = [
     "mariadb",
     "mongodb",
     "postgres",
+    "router-api",
     "router-http",
     "router-status",
 ];

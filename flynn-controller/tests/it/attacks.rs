@@ -92,6 +92,19 @@ async fn only_an_admin_lets_an_upgrade_trust_the_apps() {
 }
 
 #[tokio::test]
+async fn a_role_for_the_name_of_an_app_is_none_for_the_cluster() {
+    let people = People::new().await;
+    let scene = Scene::new(&people).await;
+    let place = Place {
+        app_name: Some("own".to_owned()),
+        ..Place::CLUSTER
+    };
+    let bob = person(&scene.client(KEY), "mistyped", Role::Admin, place).await;
+    let apps = scene.client(&bob).apps().await.unwrap();
+    assert_eq!(apps.iter().map(|it| &it.name).collect::<Vec<_>>(), ["own"]);
+}
+
+#[tokio::test]
 async fn a_developer_does_not_publish_an_operators_service() {
     let people = People::new().await;
     let scene = Scene::new(&people).await;

@@ -38,8 +38,19 @@ case $1 in
 *[\;\&\|\<\>\(\)\`]* | *'
 '*) exec "${BASH:-/bin/sh}" -c "$1" ;;
 esac
-case ${1%%[[:space:]]*} in
-exec) eval "$1" ;;
-*=*) eval "flynn_env $1" ;;
-*) eval "exec $1" ;;
+# Leave the shell those assignments whose end is plain to see: for `env`, it would split the value of `A=$B` into words.
+flynn_set='' flynn_rest=$1
+while flynn_word=${flynn_rest%%[[:space:]]*} && [ "$flynn_word" != "${flynn_rest%"${flynn_rest##*[![:space:]]}"}" ]; do
+    case $flynn_word in
+    *[\'\"\\]* | *\$\{*[!\}]) break ;;
+    *=*) case ${flynn_word%%=*} in '' | [0-9]* | *[!A-Za-z0-9_]*) break ;; esac ;;
+    *) break ;;
+    esac
+    flynn_set="$flynn_set $flynn_word" flynn_rest=${flynn_rest#"$flynn_word"}
+    flynn_rest=${flynn_rest#"${flynn_rest%%[![:space:]]*}"}
+done
+case $flynn_word in
+exec) eval "$flynn_set $flynn_rest" ;;
+*=*) eval "$flynn_set flynn_env $flynn_rest" ;;
+*) eval "$flynn_set exec $flynn_rest" ;;
 esac

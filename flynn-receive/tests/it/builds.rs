@@ -552,7 +552,10 @@ async fn the_runner_becomes_the_program_whatever_the_line_looks_like() {
     workshop
         .file("Procfile", "web: ./server\n")
         .file("server", "#!/bin/sh\n")
-        .file(".profile.d/own.sh", "echo hi; export FROM_PROFILE=yes\n");
+        .file(
+            ".profile.d/own.sh",
+            "echo hi; export FROM_PROFILE=yes WORDS='a b'\n",
+        );
     let server = workshop.source.join("server");
     fs::set_permissions(server, fs::Permissions::from_mode(0o755)).unwrap();
     workshop.build().await.unwrap();
@@ -575,6 +578,9 @@ async fn the_runner_becomes_the_program_whatever_the_line_looks_like() {
         format!("yes {home}")
     );
     assert_eq!(run(&["A='b c' printenv A"]).await.1, "b c");
+    assert_eq!(run(&["A=b exec printenv A"]).await.1, "b");
+    assert_eq!(run(&["A=$WORDS B='c d' printenv A"]).await.1, "a b");
+    assert_eq!(run(&["B=c A=$WORDS printenv A"]).await.1, "a b");
     assert_eq!(run(&["A=b c", "printenv", "A"]).await.1, "b c");
     // Without a command, `env` would print the app's secrets.
     for args in [&["A=7"][..], &["A=7", "B=8"], &["A=7 B='c d'"]] {

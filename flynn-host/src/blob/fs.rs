@@ -213,11 +213,13 @@ impl FsBlobStore {
         } else if let Some(present) = present
             && present.version >= info.version
         {
-            // The same version may be damaged here: then the copy that comes in replaces it.
-            let sound = present.deleted || self.verify(&name).await.is_ok();
-            if present.version > info.version || sound {
+            // The blob may be damaged here: then a copy of the same version, or with the same bytes, replaces it.
+            let is_same =
+                present.version == info.version || !info.deleted && present.sha256 == info.sha256;
+            if present.deleted || !is_same || self.verify(&name).await.is_ok() {
                 return Ok(present);
             }
+            info.version = present.version;
         }
         let mut file = staged.file;
         file.seek(SeekFrom::Start(0)).await.map_err(failed())?;

@@ -34,6 +34,7 @@ use crate::{Error, Result, clock::wall, error::is_disk_full, host::check_room, t
 /// Fetches artifacts from sources by the scheme of their URI, keeps them by their checksum, and unpacks them.
 ///
 /// It has no source by default: an artifact's URI may come from a user who must not read this machine's files or reach its network.
+/// **The URIs of images are the exception**: skopeo opens `docker://`, `docker-archive:` and `oci:`, so refuse those of such users yourself.
 /// It refuses an archive with more than 500,000 entries or 8 GiB.
 #[derive(Debug)]
 pub struct ArtifactStore {

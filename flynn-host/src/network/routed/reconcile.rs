@@ -128,7 +128,7 @@ pub(super) async fn enforce(
     };
     let mut others = Others::new(backend);
     if present(&plan).next().is_some() {
-        others.take_event().await;
+        while !others.take_event().await {}
     }
     let mut applied = String::new();
     let mut lost: Option<Vec<Ipv4Addr>> = None;
@@ -173,7 +173,7 @@ pub(super) async fn enforce(
         sleep(PAUSE).await;
         tokio::select! {
             changed = plans.changed() => if changed.is_err() { return },
-            () = others.take_event() => {}
+            _ = others.take_event() => {}
             // Some programs remove all rules when they start.
             _ = checks.tick() => {
                 let jobs = devices.without_route(present(&plan).map(|(addr, _)| addr));
@@ -301,14 +301,17 @@ impl Others {
         }
     }
 
-    /// Waits for the watch's next event and applies it. The first event has all namespaces.
+    /// Waits for the watch's next event and applies it. The first event has all namespaces. `false` if the watch failed instead.
     ///
     /// # Cancel safety
     ///
     /// Dropping the future loses nothing.
-    async fn take_event(&mut self) {
+    async fn take_event(&mut self) -> bool {
         match self.watch.next().await {
-            Some(Ok(event)) => self.note(event),
+            Some(Ok(event)) => {
+                self.note(event);
+                return true;
+            }
             Some(Err(error)) => {
                 tracing::warn!(%error, "lost sight of other hosts' jobs, looking again");
             }
@@ -317,6 +320,7 @@ impl Others {
                 self.watch = sleep(FIRST_RETRY).map(|()| watch).flatten_stream().boxed();
             }
         }
+        false
     }
 
     fn note(&mut self, event: WatchEvent) {

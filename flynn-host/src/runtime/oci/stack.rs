@@ -156,7 +156,10 @@ pub(in crate::runtime) fn make_stack(
         ),
         (&INIT[1..], String::new()),
     ] {
-        fs::write(stack.join(file), text)?;
+        // Running jobs read these files, and would find one empty for a moment.
+        if !fs::read_to_string(stack.join(file)).is_ok_and(|it| it == text) {
+            fs::write(stack.join(file), text)?;
+        }
     }
     if let Some(parent) = stack.parent() {
         fs::set_permissions(parent, fs::Permissions::from_mode(0o755))?;

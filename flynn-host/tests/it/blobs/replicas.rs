@@ -207,6 +207,25 @@ async fn a_damaged_copy_is_replaced_from_a_peer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_copy_is_replaced_by_the_same_bytes_of_an_older_version() {
+    let (layer, (own, dir)) = (name("layer"), disk().await);
+    put(&own, "layer", "bytes").await;
+    let older = own.head(&layer).await.unwrap().version;
+    put(&own, "layer", "bytes").await;
+    let newer = own.head(&layer).await.unwrap().version;
+    flip_last_byte(&file_of(dir.path(), "layer"));
+    let mut options = PutOptions::new();
+    options.version = Some(older);
+    own.put(&layer, body_of("other"), options.clone())
+        .await
+        .unwrap();
+    own.verify(&layer).await.unwrap_err();
+    own.put(&layer, body_of("bytes"), options).await.unwrap();
+    assert_eq!(read(&own, "layer").await.unwrap(), "bytes");
+    assert_eq!(own.head(&layer).await.unwrap().version, newer);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_that_was_away_catches_up_with_puts_and_deletes() {
     let cluster = Cluster::of(2).await;
     put(&*cluster.replicas[0].store, "deleted", "x").await;

@@ -1,7 +1,9 @@
 //! Which endpoint gets the next request.
 
 use std::{
-    fmt, ptr,
+    fmt,
+    num::NonZero,
+    ptr,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -91,8 +93,9 @@ struct Round {
 impl Pick for Round {
     fn pick(&self, _random: u64, eligible: &dyn Fn(&Endpoint) -> bool) -> Option<&Arc<Endpoint>> {
         let all = || self.endpoints.iter().filter(|it| eligible(it));
+        let count = NonZero::new(all().count())?;
         let turn = self.next.fetch_add(1, Ordering::Relaxed);
-        all().take(turn.checked_rem(all().count())? + 1).last()
+        all().take(turn % count + 1).last()
     }
 }
 

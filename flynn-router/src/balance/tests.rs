@@ -64,6 +64,20 @@ fn the_eligible_get_fair_shares_wherever_they_are_in_the_list() {
     }
 }
 
+/// A request first asks for an endpoint in its zone, and then for any.
+#[test]
+fn a_pick_that_finds_nobody_leaves_the_others_their_turns() {
+    let endpoints = endpoints(3);
+    let pick = RoundRobin.rebuild(&endpoints);
+    let mut shares = [0; 3];
+    for _ in 0..30 {
+        assert!(pick.pick(0, &|_| false).is_none());
+        let chosen = pick.pick(0, &|it| it.addr().port() > 1).unwrap();
+        shares[usize::from(chosen.addr().port()) - 1] += 1;
+    }
+    assert_eq!(shares, [0, 15, 15]);
+}
+
 #[test]
 fn of_none_none_is_chosen() {
     for balancer in balancers() {

@@ -9,10 +9,12 @@ use flynn_appliance::{
 use flynn_discovery::{Backend, ServiceName, backend::MemoryBackend, http::Secret};
 use futures::StreamExt as _;
 use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional, duplex},
+    net::TcpStream,
     task::JoinSet,
     time::{sleep, timeout},
 };
-use tokio_postgres::error::SqlState;
+use tokio_postgres::{NoTls, error::SqlState};
 
 use super::{DEADLINE, SECRET, address, alone, client, connect, create_shop, directory, primary};
 
@@ -185,6 +187,52 @@ async fn a_grant_by_another_user_does_not_keep_a_user_from_being_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_new_password_ends_a_login_that_is_held_open() {
+    let dir = directory();
+    let server = alone(dir.path(), 243).await;
+    let (near, mut far) = duplex(4096);
+    let mut config = tokio_postgres::Config::new();
+    config.user("shop").password("x");
+    let login = tokio::spawn(async move { config.connect_raw(near, NoTls).await.is_ok() });
+    // The server has read the password's verifier when it first answers.
+    let mut socket = TcpStream::connect(server.addr()).await.unwrap();
+    let mut start = [0; 4096];
+    let len = far.read(&mut start).await.unwrap();
+    socket.write_all(&start[..len]).await.unwrap();
+    socket.peek(&mut start).await.unwrap();
+
+    let (addr, new) = (server.addr().to_string(), Secret::new("new"));
+    let databases = PostgresDatabases::new(Secret::new(SECRET));
+    databases.set_password(&addr, "shop", &new).await.unwrap();
+    tokio::spawn(async move { copy_bidirectional(&mut far, &mut socket).await });
+    assert!(!login.await.unwrap(), "the old password lets it in");
+    client(&addr, "shop", "new").await.unwrap();
+    server.stop(Stop::AtOnce).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_password_takes_the_users_role_from_others() {
+    let dir = directory();
+    let server = alone(dir.path(), 247).await;
+    let (addr, all) = (server.addr().to_string(), connect(&server).await);
+    // Before version 15, `shop` can grant this itself.
+    let member = "CREATE ROLE toy LOGIN PASSWORD 'x' IN ROLE shop";
+    all.batch_execute(member).await.unwrap();
+    let toy = client(&addr, "toy", "x").await.unwrap();
+    toy.batch_execute("SET ROLE shop").await.unwrap();
+
+    let (databases, new) = (
+        PostgresDatabases::new(Secret::new(SECRET)),
+        Secret::new("new"),
+    );
+    databases.set_password(&addr, "shop", &new).await.unwrap();
+    let stolen = toy.batch_execute("ALTER ROLE shop PASSWORD 'stolen'").await;
+    assert!(stolen.is_err(), "its session goes on");
+    assert!(client(&addr, "toy", "x").await.is_err(), "it gets in again");
+    server.stop(Stop::AtOnce).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_removal_ends_a_client_that_reads_nothing_but_not_a_slow_one() {
     let dir = directory();
     let server = alone(dir.path(), 78).await;
@@ -262,7 +310,7 @@ async fn the_database_of_the_members_is_closed_and_its_functions_are_not_called(
     let mut config = tokio_postgres::Config::new();
     config.host(server.addr().ip().to_string());
     config.user("flynn").password(SECRET).dbname("postgres");
-    let (all, connection) = config.connect(tokio_postgres::NoTls).await.unwrap();
+    let (all, connection) = config.connect(NoTls).await.unwrap();
     tokio::spawn(connection);
     let is_open = "SELECT has_database_privilege('public', 'postgres', 'CONNECT')";
     let is_open: bool = all.query_one(is_open, &[]).await.unwrap().get(0);

@@ -109,9 +109,13 @@ impl Workshop {
 
     /// Unpacks the slug somewhere else, and takes away where it was built.
     pub(crate) fn unpack(&self) -> TempDir {
-        let elsewhere = tempfile::tempdir().unwrap();
+        let [unpacked, elsewhere] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let slug = fs::File::open(self.slug()).unwrap();
-        unpack(slug, elsewhere.path(), Limits::default()).unwrap();
+        unpack(slug, unpacked.path(), Limits::default()).unwrap();
+        // A child of another test may have inherited a file that we wrote, and Linux runs none that is open for writing.
+        let mut copy = std::process::Command::new("cp");
+        copy.arg("-aT").args([unpacked.path(), elsewhere.path()]);
+        assert!(copy.status().unwrap().success());
         fs::remove_dir_all(&self.source).unwrap();
         elsewhere
     }

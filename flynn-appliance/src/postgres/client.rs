@@ -15,7 +15,7 @@ use postgres_protocol::{escape, password::scram_sha_256};
 use tokio::{
     io::{AsyncRead, Join, ReadBuf, join},
     net::tcp::{OwnedReadHalf, OwnedWriteHalf},
-    time::timeout,
+    time::{Instant, sleep, timeout},
 };
 use tokio_postgres::{AsyncMessage, Client, Config, NoTls, SimpleQueryMessage, tls::NoTlsStream};
 use uuid::Uuid;
@@ -86,7 +86,11 @@ impl Databases for PostgresDatabases {
             server.lock_out(&loader).await?;
         }
         server.lock_out(user).await?;
+        server.end_memberships(user).await?;
         server.set_password(user, password).await?;
+        // A login that has begun is checked against the old password, however late it ends.
+        server.end_slow_logins().await?;
+        server.lock_out(user).await?;
         server.run(&format!("ALTER ROLE {role} LOGIN")).await
     }
 
@@ -252,14 +256,55 @@ impl Connection {
 
     /// Forbids a user's logins, and ends its sessions.
     async fn lock_out(&self, user: &str) -> Result<()> {
-        let end = format!(
-            "SELECT pg_terminate_backend(pid, 1000) FROM pg_stat_activity WHERE usename = {}",
-            escape::escape_literal(user)
-        );
+        let end = end_sessions(user);
         let forbid = format!("ALTER ROLE {} NOLOGIN", escape::escape_identifier(user));
         // In this order: a user who is logged in can hold a lock on the role, or change the password again.
         for statement in [&end, &forbid, &end] {
             self.run(statement).await?;
+        }
+        Ok(())
+    }
+
+    /// Takes the role `user` from the other roles that have it, and ends their sessions. Before version 15, a user can give its role away.
+    async fn end_memberships(&self, user: &str) -> Result<()> {
+        // The user that loads a restore needs it.
+        let members = format!(
+            "SELECT rolname FROM pg_auth_members JOIN pg_roles ON pg_roles.oid = member
+             WHERE pg_get_userbyid(roleid) = {} AND NOT rolsuper
+               AND NOT EXISTS (SELECT FROM pg_database WHERE datdba = roleid AND rolname = datname || '.new')",
+            escape::escape_literal(user)
+        );
+        // A member may pass the role on meanwhile.
+        for _ in 0..MAX_ROUNDS {
+            let members = self.rows(&members).await?;
+            if members.is_empty() {
+                return Ok(());
+            }
+            for [member] in members {
+                let [role, from] = [user, &member].map(escape::escape_identifier);
+                self.run(&format!("REVOKE {role} FROM {from} CASCADE"))
+                    .await?;
+                self.run(&end_sessions(&member)).await?;
+            }
+        }
+        let why = "other users keep getting its role: stop their apps, and try again";
+        Err(Error::server(&self.addr, "lock a user out", why))
+    }
+
+    /// Waits a moment for the logins that are under way, and ends those that take longer. The server does not tell whose they are.
+    async fn end_slow_logins(&self) -> Result<()> {
+        let logins = "pg_locks WHERE locktype = 'virtualxid' AND granted AND pid NOT IN \
+                      (SELECT pid FROM pg_stat_activity WHERE usesysid IS NOT NULL OR backend_type <> 'client backend')";
+        let begun = format!("SELECT ARRAY(SELECT virtualxid FROM {logins})");
+        let begun = escape::escape_literal(&self.ask(&begun).await?);
+        let slow = format!("{logins} AND virtualxid = ANY({begun})");
+        let deadline = Instant::now() + CONNECT;
+        while self.ask(&format!("SELECT count(*) FROM {slow}")).await? != "0" {
+            if Instant::now() >= deadline {
+                let end = format!("SELECT pg_terminate_backend(pid, 1000) FROM {slow}");
+                return self.run(&end).await;
+            }
+            sleep(Duration::from_millis(50)).await;
         }
         Ok(())
     }
@@ -316,6 +361,13 @@ async fn drive(mut driver: Driver, addr: String, secret: Secret) {
             }
         }
     }
+}
+
+fn end_sessions(user: &str) -> String {
+    format!(
+        "SELECT pg_terminate_backend(pid, 1000) FROM pg_stat_activity WHERE usename = {}",
+        escape::escape_literal(user)
+    )
 }
 
 /// The statement that ends the users' sessions with a lock on `database`. Any user can take one, with `ALTER ROLE … IN DATABASE`.
@@ -386,6 +438,7 @@ FROM pg_stat_activity WHERE backend_type = 'client backend'";
 const MAX_CONNECTIONS: u32 = 20;
 /// How long a session may hold up a drop: the server sends a notice every 5 s.
 const MAX_NOTICES: u32 = 6;
+const MAX_ROUNDS: u32 = 10;
 const SCRAM: [u8; 4] = 10_u32.to_be_bytes();
 const CONNECT: Duration = Duration::from_secs(3);
 

@@ -193,6 +193,7 @@ impl Postgres {
         self.settings.write_credentials(&self.runner)?;
         let to = self.conninfo_at(primary, &copy);
         let settings = server.settings_for_load(database).await?;
+        // The user has the name of the copy, because it may be let into no other database.
         let as_owner = self
             .create_loader(server, &copy, &dump.owner, &settings, &to)
             .await?;

@@ -86,11 +86,12 @@ impl Databases for PostgresDatabases {
             server.lock_out(&loader).await?;
         }
         server.lock_out(user).await?;
-        server.end_memberships(user).await?;
-        server.set_password(user, password).await?;
-        // A login that has begun is checked against the old password, however late it ends.
+        // A login that is under way may have passed its checks already, and could change the password again.
         server.end_slow_logins().await?;
         server.lock_out(user).await?;
+        server.set_password(user, password).await?;
+        // One that has begun meanwhile is checked against the old password, however late it ends.
+        server.end_slow_logins().await?;
         server.run(&format!("ALTER ROLE {role} LOGIN")).await
     }
 
@@ -256,39 +257,16 @@ impl Connection {
 
     /// Forbids a user's logins, and ends its sessions.
     async fn lock_out(&self, user: &str) -> Result<()> {
-        let end = end_sessions(user);
+        let end = format!(
+            "SELECT pg_terminate_backend(pid, 1000) FROM pg_stat_activity WHERE usename = {}",
+            escape::escape_literal(user)
+        );
         let forbid = format!("ALTER ROLE {} NOLOGIN", escape::escape_identifier(user));
         // In this order: a user who is logged in can hold a lock on the role, or change the password again.
         for statement in [&end, &forbid, &end] {
             self.run(statement).await?;
         }
         Ok(())
-    }
-
-    /// Takes the role `user` from the other roles that have it, and ends their sessions. Before version 15, a user can give its role away.
-    async fn end_memberships(&self, user: &str) -> Result<()> {
-        // The user that loads a restore needs it.
-        let members = format!(
-            "SELECT rolname FROM pg_auth_members JOIN pg_roles ON pg_roles.oid = member
-             WHERE pg_get_userbyid(roleid) = {} AND NOT rolsuper
-               AND NOT EXISTS (SELECT FROM pg_database WHERE datdba = roleid AND rolname = datname || '.new')",
-            escape::escape_literal(user)
-        );
-        // A member may pass the role on meanwhile.
-        for _ in 0..MAX_ROUNDS {
-            let members = self.rows(&members).await?;
-            if members.is_empty() {
-                return Ok(());
-            }
-            for [member] in members {
-                let [role, from] = [user, &member].map(escape::escape_identifier);
-                self.run(&format!("REVOKE {role} FROM {from} CASCADE"))
-                    .await?;
-                self.run(&end_sessions(&member)).await?;
-            }
-        }
-        let why = "other users keep getting its role: stop their apps, and try again";
-        Err(Error::server(&self.addr, "lock a user out", why))
     }
 
     /// Waits a moment for the logins that are under way, and ends those that take longer. The server does not tell whose they are.
@@ -363,13 +341,6 @@ async fn drive(mut driver: Driver, addr: String, secret: Secret) {
     }
 }
 
-fn end_sessions(user: &str) -> String {
-    format!(
-        "SELECT pg_terminate_backend(pid, 1000) FROM pg_stat_activity WHERE usename = {}",
-        escape::escape_literal(user)
-    )
-}
-
 /// The statement that ends the users' sessions with a lock on `database`. Any user can take one, with `ALTER ROLE … IN DATABASE`.
 /// It blocks a rename or a drop, and the database's logins wait behind those.
 pub(super) fn end_lockers(database: &str) -> String {
@@ -438,7 +409,6 @@ FROM pg_stat_activity WHERE backend_type = 'client backend'";
 const MAX_CONNECTIONS: u32 = 20;
 /// How long a session may hold up a drop: the server sends a notice every 5 s.
 const MAX_NOTICES: u32 = 6;
-const MAX_ROUNDS: u32 = 10;
 const SCRAM: [u8; 4] = 10_u32.to_be_bytes();
 const CONNECT: Duration = Duration::from_secs(3);
 

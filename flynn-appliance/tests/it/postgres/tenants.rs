@@ -211,24 +211,30 @@ async fn a_new_password_ends_a_login_that_is_held_open() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_password_takes_the_users_role_from_others() {
+async fn a_late_login_does_not_set_the_old_password_again() {
     let dir = directory();
     let server = alone(dir.path(), 247).await;
     let (addr, all) = (server.addr().to_string(), connect(&server).await);
-    // Before version 15, `shop` can grant this itself.
-    let member = "CREATE ROLE toy LOGIN PASSWORD 'x' IN ROLE shop";
-    all.batch_execute(member).await.unwrap();
-    let toy = client(&addr, "toy", "x").await.unwrap();
-    toy.batch_execute("SET ROLE shop").await.unwrap();
+    // It has passed all checks, and the server does not list it yet.
+    let mut thief = tokio::process::Command::new("psql")
+        .arg(format!("postgres://shop:x@{addr}/shop"))
+        .env("PGOPTIONS", "-c post_auth_delay=2")
+        .args(["-c", "ALTER ROLE shop PASSWORD 'x'"])
+        .spawn()
+        .unwrap();
+    let is_in = "SELECT FROM pg_locks JOIN pg_database ON database = oid OR objid = oid \
+                 WHERE datname = 'shop' AND pid <> pg_backend_pid()";
+    while all.query(is_in, &[]).await.unwrap().is_empty() && thief.try_wait().unwrap().is_none() {
+        sleep(Duration::from_millis(20)).await;
+    }
 
     let (databases, new) = (
         PostgresDatabases::new(Secret::new(SECRET)),
         Secret::new("new"),
     );
     databases.set_password(&addr, "shop", &new).await.unwrap();
-    let stolen = toy.batch_execute("ALTER ROLE shop PASSWORD 'stolen'").await;
-    assert!(stolen.is_err(), "its session goes on");
-    assert!(client(&addr, "toy", "x").await.is_err(), "it gets in again");
+    thief.wait().await.unwrap();
+    client(&addr, "shop", "new").await.unwrap();
     server.stop(Stop::AtOnce).await.unwrap();
 }
 

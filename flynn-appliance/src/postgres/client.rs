@@ -82,13 +82,16 @@ impl Databases for PostgresDatabases {
             "SELECT rolname FROM pg_database JOIN pg_roles ON rolname = datname || '.new'
              WHERE CASE WHEN pg_get_userbyid(datdba) = {name} THEN pg_try_advisory_xact_lock(hashtextextended(datname::text, 0)) END"
         );
-        for [loader] in server.rows(&loaders).await? {
-            server.lock_out(&loader).await?;
+        let mut users = server.rows(&loaders).await?;
+        users.push([user.to_owned()]);
+        for [user] in &users {
+            server.lock_out(user).await?;
         }
-        server.lock_out(user).await?;
         // A login that is under way may have passed its checks already, and could change the password again.
         server.end_slow_logins().await?;
-        server.lock_out(user).await?;
+        for [user] in &users {
+            server.lock_out(user).await?;
+        }
         server.set_password(user, password).await?;
         // One that has begun meanwhile is checked against the old password, however late it ends.
         server.end_slow_logins().await?;
@@ -257,16 +260,25 @@ impl Connection {
 
     /// Forbids a user's logins, and ends its sessions.
     async fn lock_out(&self, user: &str) -> Result<()> {
-        let end = format!(
-            "SELECT pg_terminate_backend(pid, 1000) FROM pg_stat_activity WHERE usename = {}",
-            escape::escape_literal(user)
+        let [name, role] = [
+            escape::escape_literal(user),
+            escape::escape_identifier(user),
+        ];
+        let sessions = format!("pg_stat_activity WHERE usename = {name}");
+        // A user who is logged in can hold a lock on the role. Without a pause, so that no new session takes that lock first.
+        let forbid = format!(
+            "SET LOCAL lock_timeout = '5s'; SELECT pg_terminate_backend(pid) FROM {sessions}; ALTER ROLE {role} NOLOGIN"
         );
-        let forbid = format!("ALTER ROLE {} NOLOGIN", escape::escape_identifier(user));
-        // In this order: a user who is logged in can hold a lock on the role, or change the password again.
-        for statement in [&end, &forbid, &end] {
-            self.run(statement).await?;
-        }
-        Ok(())
+        self.run(&forbid).await?;
+        self.end_all(&sessions).await
+    }
+
+    /// Ends the processes whose `pid` is in `rows`. All get their signal first, because each wait takes 100 ms.
+    async fn end_all(&self, rows: &str) -> Result<()> {
+        let end = format!(
+            "SELECT pg_terminate_backend(pid) FROM {rows}; SELECT pg_terminate_backend(pid, 1000) FROM {rows}"
+        );
+        self.run(&end).await
     }
 
     /// Waits a moment for the logins that are under way, and ends those that take longer. The server does not tell whose they are.
@@ -279,8 +291,7 @@ impl Connection {
         let deadline = Instant::now() + CONNECT;
         while self.ask(&format!("SELECT count(*) FROM {slow}")).await? != "0" {
             if Instant::now() >= deadline {
-                let end = format!("SELECT pg_terminate_backend(pid, 1000) FROM {slow}");
-                return self.run(&end).await;
+                return self.end_all(&slow).await;
             }
             sleep(Duration::from_millis(50)).await;
         }

@@ -444,6 +444,7 @@ async fn swap(server: &Connection, database: &str) -> Result<String> {
     };
     // Its settings are copied as they are stored: as text they would have to be quoted, each in its own way. Any user can
     // have added some to the copy.
+    // The time is read last: a rename waits until no session of the database can commit any more.
     let swap = format!(
         "SET LOCAL lock_timeout = '1s'; {end_lockers};
          DELETE FROM pg_db_role_setting USING pg_database WHERE pg_database.oid = setdatabase AND datname = {copy};
@@ -452,16 +453,16 @@ async fn swap(server: &Connection, database: &str) -> Result<String> {
              WHERE old.datname = {present} AND new.datname = {copy};
          SELECT pg_stat_clear_snapshot();
          SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = {present};
-         {away} ALTER DATABASE {new} RENAME TO {name}",
+         {away} ALTER DATABASE {new} RENAME TO {name};
+         SELECT clock_timestamp()",
         end_lockers = [database, &format!("{database}.new")].map(end_lockers).join("; "),
         present = escape_literal(database),
         copy = escape_literal(&format!("{database}.new")),
     );
     let mut tries = 0;
     loop {
-        let last = moment(server, "clock_timestamp()").await?;
-        match server.run(&swap).await {
-            Ok(()) => return Ok(last.text),
+        match server.rows(&swap).await {
+            Ok(mut rows) => return Ok(rows.pop().map(|[last]| last).unwrap_or_default()),
             // Somebody connected in between.
             Err(_) if tries < 10 => tries += 1,
             Err(error) => return Err(error),

@@ -187,25 +187,31 @@ async fn a_grant_by_another_user_does_not_keep_a_user_from_being_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_password_ends_a_login_that_is_held_open() {
+async fn a_new_password_ends_all_logins_that_are_held_open() {
     let dir = directory();
     let server = alone(dir.path(), 243).await;
-    let (near, mut far) = duplex(4096);
-    let mut config = tokio_postgres::Config::new();
-    config.user("shop").password("x");
-    let login = tokio::spawn(async move { config.connect_raw(near, NoTls).await.is_ok() });
-    // The server has read the password's verifier when it first answers.
-    let mut socket = TcpStream::connect(server.addr()).await.unwrap();
-    let mut start = [0; 4096];
-    let len = far.read(&mut start).await.unwrap();
-    socket.write_all(&start[..len]).await.unwrap();
-    socket.peek(&mut start).await.unwrap();
+    let mut held = Vec::new();
+    for _ in 0..80 {
+        let (near, mut far) = duplex(4096);
+        let mut config = tokio_postgres::Config::new();
+        config.user("shop").password("x");
+        let login = tokio::spawn(async move { config.connect_raw(near, NoTls).await.is_ok() });
+        // The server has read the password's verifier when it first answers.
+        let mut socket = TcpStream::connect(server.addr()).await.unwrap();
+        let mut start = [0; 4096];
+        let len = far.read(&mut start).await.unwrap();
+        socket.write_all(&start[..len]).await.unwrap();
+        socket.peek(&mut start).await.unwrap();
+        held.push((login, far, socket));
+    }
 
     let (addr, new) = (server.addr().to_string(), Secret::new("new"));
     let databases = PostgresDatabases::new(Secret::new(SECRET));
     databases.set_password(&addr, "shop", &new).await.unwrap();
-    tokio::spawn(async move { copy_bidirectional(&mut far, &mut socket).await });
-    assert!(!login.await.unwrap(), "the old password lets it in");
+    for (login, mut far, mut socket) in held {
+        tokio::spawn(async move { copy_bidirectional(&mut far, &mut socket).await });
+        assert!(!login.await.unwrap(), "the old password lets it in");
+    }
     client(&addr, "shop", "new").await.unwrap();
     server.stop(Stop::AtOnce).await.unwrap();
 }

@@ -42,6 +42,8 @@ fn a_start_script_that_runs_a_server_is_not_taken_for_a_site() {
         ("vite build && node server.js", "npm start"),
         ("webpack --watch & node server.js", "npm start"),
         ("vite-node server.ts", "npm start"),
+        ("http-server dist --username a --password $PW", "npm start"),
+        ("live-server --htpasswd=users dist", "npm start"),
         ("vite", ".flynn/static-server"),
         ("vite build && vite preview", ".flynn/static-server"),
         ("webpack-dev-server --open", ".flynn/static-server"),

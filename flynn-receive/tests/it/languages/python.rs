@@ -39,6 +39,27 @@ fn a_python_script_that_is_a_worker_is_not_guessed_to_be_the_server() {
 }
 
 #[test]
+fn only_an_object_at_the_top_of_a_module_is_taken_for_the_app() {
+    for (source, web) in [
+        ("app2 = Flask(__name__)\n", "gunicorn app:app2"),
+        (
+            "# old = Flask(1)\napp: Flask = Flask(2)\n",
+            "gunicorn app:app",
+        ),
+        ("def create_app():\n  app = Flask(1)\n", "python3 app.py"),
+    ] {
+        let app = Workshop::new();
+        app.file("app.py", source);
+        develop(
+            &app,
+            "mkdir -p .venv/bin && cp /bin/true .venv/bin/gunicorn",
+        );
+        let said = said_by("python/bin/release", &app);
+        assert!(said.contains(&format!("web: {web:?}")), "{said}");
+    }
+}
+
+#[test]
 fn the_development_server_of_django_is_never_guessed() {
     let app = Workshop::new();
     app.file("manage.py", "").file("shop/wsgi.py", "");

@@ -77,13 +77,15 @@ document.addEventListener('visibilitychange', refresh);
 
 function ask(question) {
   const dialog = document.getElementById('question');
+  // One answer must not count for two questions.
+  if (dialog.open) return Promise.resolve(false);
   document.getElementById('question-text').textContent = question;
   dialog.returnValue = '';
   dialog.showModal();
   return new Promise((resolve) => dialog.addEventListener('close', () => resolve(dialog.returnValue === 'yes'), { once: true }));
 }
 
-// A long text tells of a surprise, and stays until the next click.
+// A long text tells of a surprise, and stays until the next click elsewhere. It may hold a command to copy.
 let fading;
 function tell(text) {
   const done = document.getElementById('done');
@@ -91,7 +93,8 @@ function tell(text) {
   done.hidden = false;
   clearTimeout(fading);
   const hide = () => (done.hidden = true);
-  document.onclick = text.length < 80 ? null : hide;
+  document.onclick = text.length < 80 ? null : ({ target }) => target === done || hide();
+  done.style.pointerEvents = text.length < 80 ? '' : 'auto';
   if (text.length < 80) fading = setTimeout(hide, 8000);
 }
 

@@ -43,6 +43,7 @@ pub(super) async fn show(me: Person) -> Page {
         let state = match (&summary.lost_since, &summary.unhealthy) {
             (since @ Some(_), _) => State::new("bad", format!("lost {}", words::ago(since))),
             (None, Some(_)) => State::new("bad", "unhealthy"),
+            _ if summary.network_problem.is_some() => State::new("bad", "cut off"),
             _ if summary.is_draining => State::new("busy", "draining"),
             _ => State::new("good", "up"),
         };

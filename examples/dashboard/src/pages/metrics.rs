@@ -63,6 +63,8 @@ const RANGES: [(u32, &str); 4] = [
     (WEEK, "7 days"),
 ];
 const WEEK: u32 = 7 * 1440;
+/// How many steps old a value may be to be shown as the last one.
+const RECENT: usize = 3;
 
 #[derive(Deserialize)]
 pub(super) struct Range {
@@ -125,7 +127,7 @@ fn plot(history: &History, (title, unit, divisor, names): &Kind) -> Plot {
             .iter()
             .map(|value| value.map(|value| value / divisor));
         let values: Vec<_> = values.collect();
-        if let Some(last) = values.iter().flatten().next_back() {
+        if let Some(last) = values.iter().rev().take(RECENT).flatten().next() {
             summary.push(format!("{label} {last:.1} {unit}"));
         }
         lines.push(json!({ "label": label, "values": values }));

@@ -59,6 +59,10 @@ pub(super) async fn set(OnApp(me, app): OnApp, Form(new): Form<Variable>) -> Ans
         lines(&new.value),
         app.id.clone(),
     );
+    // Enter does not send the form, but adds a line break that nobody sees.
+    if value.trim_end_matches('\n').lines().count() <= 1 {
+        value.retain(|it| it != '\n');
+    }
     let is_secret = new.secret.is_some();
     if is_secret && value.is_empty() {
         me.client.mark_secret(&id, &name).await?;

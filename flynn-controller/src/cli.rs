@@ -52,7 +52,7 @@ use futures::TryFutureExt as _;
 
 pub use self::context::client;
 use self::{
-    args::{Cli, Command},
+    args::{Cli, Command, metrics::MetricsCommand},
     context::{Context, git_remotes},
     output::Format,
 };
@@ -88,14 +88,10 @@ fn parse(mut args: Vec<OsString>) -> Cli {
             let why = if let Some(why) = misplaced_option(&args, &matches) {
                 format!("{why}, or put `--` before that command\n")
             } else if matches.value_source("app") == Some(ValueSource::CommandLine)
-                && let Command::People(command) = &cli.command
-                && let Some(why) = people::conflict_with_app(command)
+                && let Some(app) = &cli.app
+                && let Some(why) = conflict_with_app(&cli.command, app)
             {
                 format!("{why}\n")
-            } else if matches.value_source("app") == Some(ValueSource::CommandLine)
-                && let (Command::Create { name: None, .. }, Some(app)) = (&cli.command, &cli.app)
-            {
-                format!("-a is for an app that exists: type `flynn create {app}`\n")
             } else {
                 return cli;
             };
@@ -104,13 +100,12 @@ fn parse(mut args: Vec<OsString>) -> Cli {
         Err(error) => error,
     };
     if let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidSubcommand) {
+        let at = unknown_command(&args);
         let ours_in = |table: &[(&str, &'static str)]| {
             let known = table.iter().find(|(theirs, _)| theirs == typed);
-            known.map(|(_, ours)| *ours)
+            at.and(known).map(|(_, ours)| *ours)
         };
-        if let Some(ours) = ours_in(&ALIASES)
-            && let Some(at) = args.iter().position(|arg| arg == typed.as_str())
-        {
+        if let Some((at, ours)) = at.zip(ours_in(&ALIASES)) {
             args.splice(at..=at, ours.split(' ').map(OsString::from));
             return parse(args);
         }
@@ -133,6 +128,34 @@ fn parse(mut args: Vec<OsString>) -> Cli {
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip]));
     }
     error.exit()
+}
+
+/// Says why `-a` must not be typed with this command.
+fn conflict_with_app(command: &Command, app: &str) -> Option<String> {
+    let wider = match command {
+        Command::Create { name: None, .. } => {
+            return Some(format!(
+                "-a is for an app that exists: type `flynn create {app}`"
+            ));
+        }
+        Command::People(command) => return people::conflict_with_app(command).map(str::to_owned),
+        Command::Drain(args) if args.team.is_some() => "--team covers all apps of the team",
+        Command::Drain(args) if args.all_apps => "--all-apps covers all apps",
+        Command::Alert(args) if args.all_apps => "--all-apps covers all apps",
+        Command::Metrics(args) if matches!(args.command, Some(MetricsCommand::Otlp { .. })) => {
+            "`metrics otlp` covers all apps"
+        }
+        _ => return None,
+    };
+    Some(format!("{wider}, and -a only one: leave one of them out"))
+}
+
+/// The position of the first command in `args`, if it is none of ours.
+fn unknown_command(args: &[OsString]) -> Option<usize> {
+    let lenient = Cli::command().allow_external_subcommands(true);
+    let matches = lenient.try_get_matches_from(args).ok()?;
+    let rest = matches.subcommand()?.1.try_get_raw("").ok()??;
+    Some(args.len() - rest.len() - 1)
 }
 
 /// The app that was typed without `-a`, after a command that takes it so on Heroku.

@@ -131,7 +131,6 @@ pub(crate) enum Command {
         process_type: Option<String>,
     },
     /// Build a directory and deploy the app that it holds, without git; or deploy an image.
-    #[command(args_conflicts_with_subcommands = true)]
     Deploy {
         /// The directory; this one if left out.
         dir: Option<PathBuf>,

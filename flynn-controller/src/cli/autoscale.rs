@@ -39,7 +39,7 @@ pub(super) async fn run(context: &Context, args: AutoscaleArgs) -> Result<()> {
     }
     let present = app.autoscale.get(&process).copied();
     let Some(max) = args.max.or_else(|| present.map(|policy| policy.max)) else {
-        bail!("say how many jobs there may be: `flynn autoscale {process} --max 10`");
+        bail!("say how many jobs there may be: add `--max 10`, for example");
     };
     let present = present.unwrap_or(Autoscale {
         min: 1,

@@ -7,7 +7,7 @@ use flynn_router::{Certificate, HttpRule};
 use jiff::Timestamp;
 use tokio::time::sleep;
 
-use super::output::note;
+use super::{log::is_temporary, output::note};
 use crate::{http::Client, model::Route};
 
 /// Until when a route's certificate is valid, or why there is none and what to do.
@@ -53,7 +53,10 @@ pub(super) async fn obtained(client: &Client, app: &str, mut route: Route) -> Re
             note(told.as_deref().unwrap_or_default());
         }
         sleep(LOOK_EVERY).await;
-        let mut routes = client.routes(app).await?.into_iter();
+        let mut routes = match client.routes(app).await {
+            Err(error) if is_temporary(&error) => continue,
+            routes => routes?.into_iter(),
+        };
         route = routes
             .find(|other| other.id == route.id)
             .context("the route was removed")?;

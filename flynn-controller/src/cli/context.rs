@@ -300,7 +300,7 @@ async fn similar(client: &Client, name: &str) -> Option<String> {
 pub(super) async fn release(client: &Client, app: &App, named: Option<&str>) -> Result<Release> {
     let name = named.or(app.release.as_deref()).with_context(|| {
         format!(
-            "{} has no release yet; make one with `git push flynn main`",
+            "{0} has no release yet; push its code with git, or type `flynn -a {0} deploy`",
             app.name
         )
     })?;

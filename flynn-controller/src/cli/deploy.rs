@@ -36,6 +36,10 @@ pub(super) async fn deploy(
     dir: Option<PathBuf>,
     command: Option<DeployCommand>,
 ) -> Result<ExitCode> {
+    ensure!(
+        dir.is_none() || command.is_none(),
+        "a deployment takes a directory or an image, not both: leave one of them out"
+    );
     let dir = dir.unwrap_or_else(|| PathBuf::from("."));
     ensure!(dir.is_dir(), "{} is not a directory", dir.display());
     if context.named_app()?.is_none()
@@ -203,7 +207,7 @@ async fn git_files(dir: &Path) -> Result<Vec<u8>> {
         let mut git = Command::from(git_command());
         git.args([
             "ls-files",
-            "-z",
+            "-zt",
             "--cached",
             "--others",
             "--exclude-standard",
@@ -221,53 +225,49 @@ async fn git_files(dir: &Path) -> Result<Vec<u8>> {
         let is_plain = repository.as_os_str().is_empty() && why.contains("not a git repository");
         // If git fails, ignored files would be uploaded, too.
         ensure!(output.status.success() || is_plain, "git: {}", why.trim());
-        let names: BTreeSet<&[u8]> = output.stdout.split(|byte| *byte == 0).collect();
-        for name in names.into_iter().filter(|name| !name.is_empty()) {
+        let lines: BTreeSet<&[u8]> = output.stdout.split(|byte| *byte == 0).collect();
+        for (tag, name) in lines.iter().filter_map(|line| line.split_at_checked(2)) {
             let path = repository.join(OsStr::from_bytes(name));
+            if tag == b"? " {
+                check_no_dump(&path.to_string_lossy(), "`git add` it")?;
+            }
             let full = dir.join(&path);
             // What was deleted is listed until that is committed.
             let Ok(metadata) = full.symlink_metadata() else {
                 continue;
             };
             // A submodule that is not initialised lists itself as `./`.
-            if metadata.is_dir() && name != b"./" && full.join(".git").exists() {
+            if !metadata.is_dir() || name == b"./" {
+                files.extend_from_slice(path.as_os_str().as_bytes());
+                files.push(0);
+            } else if full.join(".git").exists() {
                 repositories.push(path);
-            } else {
-                ensure!(
-                    !metadata.is_dir() || name == b"./" || full.read_dir()?.next().is_some(),
+            } else if full.read_dir()?.next().is_none() {
+                bail!(
                     "the submodule {} is empty, so the app would lack its files: type `git submodule update --init --recursive`",
                     path.display()
                 );
-                files.extend_from_slice(path.as_os_str().as_bytes());
-                files.push(0);
+            } else {
+                bail!(
+                    "git knows {0} as a file or a submodule, but it is a plain directory, whose ignored files would be sent: type `git rm --cached {0}`",
+                    path.display()
+                );
             }
         }
     }
     Ok(files)
 }
 
-/// Refuses a dump among files that nobody has added to git. A site would serve it to everybody.
-fn check_no_dump(names: &[String], remedy: &str) -> Result<()> {
-    let is_dump = |name: &&String| {
-        // Heroku's command numbers its later downloads.
-        let is_number = |rest: &str| rest.starts_with(|it: char| it.is_ascii_digit());
-        name.ends_with(".dump") || name.split(".dump.").skip(1).any(is_number)
-    };
-    match names.iter().find(is_dump) {
-        Some(dump) => bail!(
-            "{dump} looks like the dump of a database, and would be sent with the app: move it away. If it is no dump, {remedy}"
-        ),
-        None => Ok(()),
-    }
-}
-
-/// The files of a repository that git neither has nor ignores.
-async fn untracked(dir: &Path) -> io::Result<Vec<String>> {
-    let mut git = Command::from(git_command());
-    git.args(["ls-files", "-z", "--others", "--exclude-standard"]);
-    let listed = git.current_dir(dir).output().await?.stdout;
-    let names = String::from_utf8_lossy(&listed);
-    Ok(names.split('\0').map(str::to_owned).collect())
+/// Refuses a file that looks like a dump. A site would serve it to everybody.
+fn check_no_dump(name: &str, remedy: &str) -> Result<()> {
+    // Heroku's command numbers its later downloads.
+    let is_number = |rest: &str| rest.starts_with(|it: char| it.is_ascii_digit());
+    let mut after_dump = name.split(".dump").skip(1);
+    ensure!(
+        !after_dump.any(|it| it.is_empty() || it.strip_prefix('.').is_some_and(is_number)),
+        "{name} looks like the dump of a database, and would be sent with the app: move it away. If it is no dump, {remedy}"
+    );
+    Ok(())
 }
 
 /// Whether this directory, or one above it, has a `.git`.
@@ -282,11 +282,10 @@ async fn archive(dir: &Path) -> Result<Body> {
     if files.is_empty() {
         // No repository; or a directory that git ignores, such as one that another program has made.
         files = b".\0".to_vec();
-        let top = dir.read_dir()?.flatten();
-        let top = top.map(|it| it.file_name().to_string_lossy().into_owned());
-        check_no_dump(&Vec::from_iter(top), "put it into a subdirectory")?;
-    } else {
-        check_no_dump(&untracked(dir).await?, "`git add` it")?;
+        for file in dir.read_dir()?.flatten() {
+            let name = file.file_name();
+            check_no_dump(&name.to_string_lossy(), "put it into a subdirectory")?;
+        }
     }
     let mut tar = Command::new("tar");
     tar.args(["-cz", "--exclude=.git", "--null", "-T", "-"])
@@ -344,6 +343,27 @@ mod tests {
             fs::write(dir.path().join(name), "").unwrap();
             assert!(archive(dir.path()).await.is_err(), "{name}");
             fs::remove_file(dir.path().join(name)).unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn no_dump_or_ignored_file_is_sent_from_an_inner_directory() {
+        for (script, why) in [
+            (
+                "git init -q sub && touch sub/latest.dump",
+                "sub/latest.dump looks like",
+            ),
+            (
+                "touch config && git add config && rm config && mkdir config && touch config/.env",
+                "git knows config as a file",
+            ),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let mut sh = Command::new("sh");
+            sh.args(["-ec", &format!("git init -q && {script}")]);
+            assert!(sh.current_dir(dir.path()).status().await.unwrap().success());
+            let said = archive(dir.path()).await.unwrap_err().to_string();
+            assert!(said.starts_with(why), "{said}");
         }
     }
 

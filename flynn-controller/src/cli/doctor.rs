@@ -6,7 +6,7 @@ use anyhow::Result;
 use flynn_discovery::http::ClientError;
 use flynn_router::{Domain, Rule, dns_problem};
 use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
-use http::{HeaderMap, Method, Uri, header};
+use http::{HeaderMap, Method, StatusCode, Uri, header};
 use jiff::{SignedDuration, Timestamp, fmt::rfc2822};
 use serde::Serialize;
 use tokio::{
@@ -26,7 +26,7 @@ use crate::{
     alert::rules,
     http::Client,
     model::{
-        Alert, App, DeploymentStatus, HostSummary, Job, JobState, Key, Limits, Place,
+        Alert, Alerts, App, DeploymentStatus, HostSummary, Job, JobState, Key, Limits, Place,
         ProcessResources, Role, Route, Time, Token,
     },
     platform::app_of,
@@ -54,7 +54,13 @@ pub(super) async fn run(context: &Context) -> Result<ExitCode> {
     match check_controller(cluster, &context.client()?).await {
         Ok(clock) => {
             findings.problems.extend(clock);
-            findings.look(context, cluster).await?;
+            match findings.look(context, cluster).await {
+                Err(error) if !findings.problems.is_empty() => {
+                    let cause = format!("The rest was not checked: {error:#}.");
+                    findings.problems.push(Problem::new(cause));
+                }
+                looked => looked?,
+            }
         }
         // Nothing else can be asked.
         Err(problem) => findings.problems.push(problem),
@@ -143,8 +149,11 @@ impl Findings {
             self.problems
                 .push(Problem::new(cause).try_command("flynn-host token"));
         }
-        // Only admins may read the cluster's alerts.
-        let alerts = client.cluster_alerts().await.unwrap_or_default();
+        let alerts = match client.cluster_alerts().await {
+            // Only admins may read them.
+            Err(error) if error.status() == Some(StatusCode::FORBIDDEN) => Alerts::default(),
+            alerts => alerts?,
+        };
         let alerts = alerts.problems.into_iter().filter(|it| it.app.is_empty());
         self.problems.extend(alerts.map(Problem::from));
         self.looked_at.push(count(hosts.len(), "host"));
@@ -381,11 +390,12 @@ async fn check_controller(cluster: &Cluster, client: &Client) -> Result<Option<P
 
 /// Why the controller cannot be asked.
 async fn diagnose(cluster: &Cluster, error: &ClientError) -> Problem {
-    let (name, (domain, _)) = (&cluster.name, cluster.domain());
+    let (name, (domain, own_port)) = (&cluster.name, cluster.domain());
     let url = &cluster.controller_url;
     // A bare domain stands for HTTP.
     let (target, port) = match cluster.scheme() {
         "https" => (url.as_str(), 443),
+        _ if own_port.is_some() => (url.as_str(), 80),
         _ => (domain, 80),
     };
     let add = format!("flynn cluster add --force {name} {target} KEY");
@@ -421,9 +431,12 @@ async fn diagnose(cluster: &Cluster, error: &ClientError) -> Problem {
         }
         ClientError::Denied { .. } => {
             let cause = format!(
-                "The controller at {url} refuses the key that this machine has for the cluster {name}. ~/.flynnrc on the server where the platform was bootstrapped has the right one. This takes it:"
+                "The controller at {url} refuses the key that this machine has for the cluster {name}. If your login has ended, type `flynn -c {name} login NAME`. The cluster's own key is in ~/.flynnrc on the server where the platform was bootstrapped, and this takes it:"
             );
-            Problem::new(cause).try_command(add)
+            Problem::new(cause).try_command(match cluster.addresses.join(",") {
+                none if none.is_empty() => add,
+                addresses => format!("{add} --addresses {addresses}"),
+            })
         }
         ClientError::NotFound { .. } => {
             let cause = format!(

@@ -20,10 +20,11 @@ pub(super) async fn run(context: &Context, args: DrainArgs) -> Result<()> {
             format!("flynn drain --team {team}"),
         ),
         (None, true) => (None, "flynn drain --all-apps".to_owned()),
-        (None, false) => (
-            Some(Place::app(context.on_app().await?.1.name)),
-            "flynn drain".to_owned(),
-        ),
+        (None, false) => {
+            let app = context.on_app().await?.1.name;
+            let command = format!("flynn -a {app} drain");
+            (Some(Place::app(app)), command)
+        }
     };
     let Place { app, team, .. } = place.unwrap_or_default();
     let list = async || match (&app, &team) {

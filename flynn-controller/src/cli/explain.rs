@@ -186,8 +186,11 @@ fn show(explained: &Explained) -> String {
 }
 
 fn no_release(app: &App) -> Problem {
-    let cause = format!("{} has no release yet, so nothing of it can run.", app.name);
-    Problem::new(cause).try_command("git push flynn main")
+    let app = &app.name;
+    let cause = format!(
+        "{app} has no release yet, so nothing of it can run. Push its code with git, or deploy this directory:"
+    );
+    Problem::new(cause).try_command(format!("flynn -a {app} deploy"))
 }
 
 pub(super) fn in_maintenance(app: &App, route: &Route) -> Option<Problem> {

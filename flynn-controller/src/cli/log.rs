@@ -97,7 +97,7 @@ where
 }
 
 /// Can a new connection do better?
-fn is_temporary(error: &ClientError) -> bool {
+pub(super) fn is_temporary(error: &ClientError) -> bool {
     error.is_transient()
         || error.status().is_some_and(|it| it.is_server_error())
         || matches!(

@@ -9,6 +9,7 @@ use tokio::{io::stdout, time::sleep};
 
 use super::{
     context::{Context, about},
+    log::{is_temporary, reconnect},
     metrics::sparkline,
     output::{Format, line, table},
 };
@@ -22,13 +23,18 @@ pub(super) async fn run(context: &Context) -> Result<()> {
     let client = context.client()?;
     let app = context.named_app()?;
     let is_live = context.format == Format::Text && std::io::stdout().is_terminal();
+    let ask = async || match &app {
+        Some(app) => client.load_of(app).await,
+        None => client.load().await,
+    };
     loop {
+        let load = match ask().await {
+            Err(error) if is_live && is_temporary(&error) => reconnect(&ask).await,
+            load => load,
+        };
         let mut load = match &app {
-            Some(app) => {
-                let load = client.load_of(app).await;
-                about(&format!("app {app}"), "`flynn apps` lists the apps", load)?
-            }
-            None => client.load().await?,
+            Some(app) => about(&format!("app {app}"), "`flynn apps` lists the apps", load)?,
+            None => load?,
         };
         load.sort_by(|a, b| {
             requests(b)

@@ -1,5 +1,6 @@
 //! The command `flynn` against the API.
 
+mod advice;
 mod clusters;
 mod health;
 mod limits;

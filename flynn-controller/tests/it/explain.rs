@@ -27,7 +27,7 @@ async fn an_app_that_is_not_as_wanted_is_explained_with_the_command_that_mends_i
     let explained = user.says("-a blog explain").await;
     assert_eq!(
         explained,
-        "! blog has no release yet, so nothing of it can run.\n    $ git push flynn main\n"
+        "! blog has no release yet, so nothing of it can run. Push its code with git, or deploy this directory:\n    $ flynn -a blog deploy\n"
     );
 
     // Another app has most of the one host.
@@ -166,14 +166,14 @@ async fn a_doctor_who_reaches_no_controller_says_why() {
         (
             stranger,
             "! The controller at http://controller.example.com refuses the key",
-            "flynn cluster add --force test example.com KEY",
+            "flynn cluster add --force test example.com KEY --addresses 127.0.0.1:",
         ),
     ] {
         let output = user.flynn("doctor").await;
         assert_eq!(output.status.code(), Some(1));
         let said = String::from_utf8(output.stdout).unwrap();
         assert!(said.starts_with(why), "{said}");
-        assert!(said.ends_with(&format!("    $ {command}\n")), "{said}");
+        assert!(said.contains(&format!("\n    $ {command}")), "{said}");
     }
 }
 

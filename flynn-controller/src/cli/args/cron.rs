@@ -31,7 +31,7 @@ pub(crate) enum CronCommand {
         #[arg(required = true, trailing_var_arg = true)]
         command: Vec<String>,
     },
-    /// Do not run a command any more.
+    /// Do not run a command any more, and stop a run that is under way.
     #[command(alias = "rm", alias = "delete")]
     Remove {
         /// Its name.

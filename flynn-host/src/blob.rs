@@ -36,7 +36,7 @@ pub use error::{Error, Result};
 pub use fs::{FsBlobStore, MEMORY_OF_DELETED, remove_leftovers};
 pub use name::BlobName;
 pub use peers::{Peer, Peers, StaticPeers};
-pub use registry_peers::{RegistryPeers, Servers};
+pub use registry_peers::RegistryPeers;
 pub use replicated::{PUT_DEADLINE, ReplicatedBlobStore, SYNC_INTERVAL};
 #[cfg(feature = "s3")]
 pub use s3::{Bucket, S3BlobStore};

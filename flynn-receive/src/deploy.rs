@@ -198,7 +198,7 @@ impl Deployer {
         }
         tokio::select! {
             ended = self.follow(&deployment, output, console) => ended?,
-            () = over.cancelled() => match self.controller.abandon_or_cancel(&deployment.id).await {
+            () = over.cancelled() => match self.controller.abandon_deployment(&deployment.id).await {
                 // Too late. The live release must still get the routes and crons of its flynn.toml.
                 Ok(ended) if ended.status == DeploymentStatus::Complete => {}
                 ended => {

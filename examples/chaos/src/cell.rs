@@ -29,8 +29,8 @@ pub(crate) struct Host {
     pub(crate) is_voter: bool,
     /// It answers, and is healthy.
     pub(crate) is_well: bool,
-    /// A number that its daemon draws at each start; `None` from an agent of an earlier release.
-    pub(crate) incarnation: Option<u64>,
+    /// A number that its daemon draws at each start.
+    pub(crate) incarnation: u64,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,7 +66,7 @@ impl Cell {
             zone: host.host.zone.clone(),
             is_voter: voters.contains(host.id().as_str()),
             is_well: host.lost_since_ms.is_none() && host.host.unhealthy.is_none(),
-            incarnation: Some(host.host.incarnation),
+            incarnation: host.host.incarnation,
         });
         let jobs = state.jobs().filter(|job| !job.status.phase.is_final());
         let jobs = jobs.map(|job| Job {
@@ -140,7 +140,7 @@ impl Cell {
                 zone: Some(zone.to_owned()),
                 is_voter: true,
                 is_well: true,
-                incarnation: None,
+                incarnation: 0,
             });
         }
         for (n, (app, host)) in jobs.iter().enumerate() {

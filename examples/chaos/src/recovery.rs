@@ -51,7 +51,7 @@ impl Recovery {
     pub(crate) fn expect_restarts(&mut self, cell: &Cell) {
         for host in &cell.hosts {
             if self.restarted.contains(&host.id) {
-                self.killed.extend(host.incarnation);
+                self.killed.push(host.incarnation);
             }
         }
     }
@@ -82,9 +82,8 @@ impl Recovery {
         if let Some(host) = cell.hosts.iter().find(|host| !host.is_well) {
             return Some(format!("{} is not well", host.id));
         }
-        let is_killed = |incarnation: u64| self.killed.contains(&incarnation);
         let mut hosts = cell.hosts.iter();
-        if let Some(host) = hosts.find(|host| host.incarnation.is_some_and(is_killed)) {
+        if let Some(host) = hosts.find(|host| self.killed.contains(&host.incarnation)) {
             return Some(format!("the new daemon of {} has not joined", host.id));
         }
         if let Some((group, _)) = self.lacking(cell).next() {
@@ -200,7 +199,7 @@ mod tests {
     fn the_lease_of_a_killed_daemon_does_not_count_for_its_successor() {
         let with_daemon = |incarnation: u64| -> Cell {
             let mut cell = Cell::of_test(&[]);
-            cell.hosts[0].incarnation = Some(incarnation);
+            cell.hosts[0].incarnation = incarnation;
             cell
         };
         let planner = Planner {

@@ -16,7 +16,7 @@ use flynn_discovery::{
     backend::{Access, Claim, Key, Op},
     http::{Policy, Right},
 };
-use flynn_host::{blob::Servers, network::AddressRange};
+use flynn_host::{blob::RegistryPeers, network::AddressRange};
 use flynn_sched::{
     Cluster as _, ClusterState, HostId, Job,
     remote::{DiscoveryCluster, log_drain::LogDrain, network::NetworkKey},
@@ -132,16 +132,8 @@ fn role(name: &str) -> Role {
                 Right::ReadBlobs,
                 Right::WriteBlobs,
             ],
-            // `cell/workers/`, `network/subnets/` and `receive/` are for receivers of the previous release.
-            reads: &[
-                "blobs/capabilities",
-                "cell/workers/",
-                "identity/hosts/",
-                "network/subnets/",
-                "receive/",
-                "services/",
-            ],
-            writes: &["blobs/capabilities", "receive/"],
+            reads: &["blobs/capabilities", "identity/hosts/", "services/"],
+            writes: &["blobs/capabilities"],
         },
         "datastores" => Role {
             rights: &[
@@ -297,7 +289,7 @@ impl Roles {
         }
         let instance: Option<Instance> = serde_json::from_slice(instance).ok();
         // Servers would wait for it to take their blobs.
-        let instance = instance.filter(|it| !it.attributes.contains_key(Servers::ATTRIBUTE));
+        let instance = instance.filter(|it| !it.attributes.contains_key(RegistryPeers::ATTRIBUTE));
         let addr = instance.and_then(|it| it.addr.parse::<SocketAddr>().ok());
         let Some(addr) = addr.map(|addr| addr.ip()) else {
             return Claim::Other;

@@ -13,7 +13,7 @@ use flynn_host::{
     blob::{
         self, BlobName, BlobStore, Bucket, CapabilityKey, DeleteOptions, Digest, FsBlobStore,
         HttpBlobStore, ListOptions, Peer, Peers as _, PutOptions, RegistryPeers, S3BlobStore,
-        Servers, body_of, copy_newer,
+        body_of, copy_newer,
     },
     operator::Operator,
 };
@@ -174,23 +174,18 @@ fn secret(name: &str) -> Result<String> {
 
 /// The cell's blobs, as its operators reach them.
 pub(crate) async fn of_cell(operator: &Operator) -> Result<HttpBlobStore> {
-    let registry = Registry::new(Arc::clone(operator.backend()));
-    // While a cell is upgraded, its receivers know of all blobs, and the hosts not yet.
-    for servers in [Servers::Receivers, Servers::Hosts] {
-        let credentials = operator.credentials().clone();
-        let servers = RegistryPeers::new(registry.clone(), servers, "", credentials);
-        if let Some(store) = servers.store().await? {
-            return Ok(store);
-        }
-    }
-    anyhow::bail!("no server serves blobs: `flynn-host list` says which hosts are up")
+    let store = servers_of(operator).store().await?;
+    store.context("no server serves blobs: `flynn-host list` says which hosts are up")
 }
 
 /// The servers that are up, each with its own copies of blobs.
 pub(crate) async fn replicas(operator: &Operator) -> Result<Vec<Peer>> {
+    Ok(servers_of(operator).peers().await?)
+}
+
+fn servers_of(operator: &Operator) -> RegistryPeers {
     let registry = Registry::new(Arc::clone(operator.backend()));
-    let servers = RegistryPeers::new(registry, Servers::Hosts, "", operator.credentials().clone());
-    Ok(servers.peers().await?)
+    RegistryPeers::new(registry, "", operator.credentials().clone())
 }
 
 /// Gives each server that is up the blobs of the others now, or only those of `source`. An upload waits only for a majority.

@@ -32,7 +32,7 @@ use flynn_discovery::{
 };
 use flynn_host::{
     Host,
-    blob::Servers,
+    blob::RegistryPeers,
     host::HostBuilder,
     image::{ArtifactStore, BlobSource},
     log::{FileLogs, LogDrains},
@@ -440,7 +440,7 @@ async fn start_host(
         builder = builder.with_zone(zone.as_str());
     }
     if !is_worker {
-        builder = builder.with_attribute(Servers::ATTRIBUTE, "");
+        builder = builder.with_attribute(RegistryPeers::ATTRIBUTE, "");
     }
     let ports = default_range(settings.addr);
     let mut shared = HostNetwork::new(settings.addr, ports, settings.id.as_str());

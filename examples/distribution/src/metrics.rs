@@ -1,6 +1,6 @@
 //! `GET /metrics` of the daemon and of the platform's parts.
 
-use std::{env, future::pending, sync::Arc};
+use std::{future::pending, sync::Arc};
 
 use anyhow::Result;
 use flynn_discovery::{
@@ -37,20 +37,16 @@ pub(crate) fn of_daemon(
     Routes::default().on(Right::Observe, Method::GET, "/metrics", read)
 }
 
-/// Serves the metrics of a part at the port in the variable `port`, until the result is dropped. A job that an earlier release
-/// has described has no such port.
+/// Serves the metrics of a part at the port in the variable `port`, until the result is dropped.
 pub(crate) async fn serve(
     job: &JobEnv,
     port: &str,
     read: impl Fn() -> Metrics + Clone + Send + Sync + 'static,
-) -> Result<Option<AbortOnDropHandle<std::io::Result<()>>>> {
-    if env::var_os(port).is_none() {
-        return Ok(None);
-    }
+) -> Result<AbortOnDropHandle<std::io::Result<()>>> {
     let listener = job.listen(port, "API for metrics").await?;
     let read = move || std::future::ready(read());
     let api = Routes::default().on(Right::Observe, Method::GET, "/metrics", read);
     let api = api.guarded(job.keys());
     let serving = serve_as(listener, job.certificate.clone().into(), api, pending());
-    Ok(Some(AbortOnDropHandle::new(tokio::spawn(serving))))
+    Ok(AbortOnDropHandle::new(tokio::spawn(serving)))
 }

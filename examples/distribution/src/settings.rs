@@ -167,21 +167,7 @@ impl Settings {
                 path.display()
             )
         })?;
-        let parse = || -> Result<Self> {
-            let mut table: toml::Table = text.parse()?;
-            // Files of earlier versions name ports that are the same everywhere.
-            for (name, port) in [
-                ("discovery_port", DISCOVERY_PORT),
-                ("raft_port", RAFT_PORT),
-                ("host_port", HOST_PORT),
-            ] {
-                let named = table.remove(name).and_then(|named| named.as_integer());
-                let is_it = named.is_none_or(|named| named == i64::from(port));
-                ensure!(is_it, "{name} can only be {port} now");
-            }
-            Ok(toml::Value::Table(table).try_into()?)
-        };
-        let mut settings = parse().with_context(|| {
+        let mut settings: Self = toml::from_str(&text).with_context(|| {
             format!(
                 "{} is not a valid settings file; correct it",
                 path.display()

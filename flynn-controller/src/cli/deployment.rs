@@ -163,7 +163,7 @@ pub(super) async fn follow(client: &Client, deployment: &Deployment) -> Result<(
     tokio::select! {
         ended = ended => ended,
         () = interrupt() => {
-            let ended = client.abandon_or_cancel(&deployment.id).await?;
+            let ended = client.abandon_deployment(&deployment.id).await?;
             ensure!(
                 ended.status.is_final(),
                 "The deployment is being cancelled. If its release command has begun, that runs to its end first; `flynn deployment cancel` stops it now."

@@ -254,11 +254,8 @@ async fn remove(
     resource: &Resource,
     others: &[Resource],
 ) -> Result<Resource> {
-    // A controller of an earlier release does not know the question.
     let checked = client.check_detach(&resource.provider, &resource.id, &app.id);
-    if let Some(error) = checked.await.err().filter(ClientError::is_conflict) {
-        return Err(error.into());
-    }
+    checked.await?;
     deploy_changed(client, app.clone(), |release| {
         resource.take_from(&mut release.env, others);
         Ok(())

@@ -201,14 +201,6 @@ impl Client {
             .await
     }
 
-    /// [Abandons](Self::abandon_deployment) a deployment, or cancels it if the controller is of a release that cannot do that.
-    pub async fn abandon_or_cancel(&self, deployment: &str) -> Answer<Deployment> {
-        match self.abandon_deployment(deployment).await {
-            Err(error) if error.is_not_found() => self.cancel_deployment(deployment).await,
-            answer => answer,
-        }
-    }
-
     /// One route; its id is written `type/uuid`.
     pub async fn route(&self, app: &str, id: &str) -> Answer<Route> {
         self.http.get(&route(app, id)).await

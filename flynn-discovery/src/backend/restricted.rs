@@ -89,7 +89,7 @@ impl RestrictedBackend {
         let holder = entry.and_then(|entry| serde_json::from_slice(&entry.value).ok());
         let holder = holder.map(|Holder { host, role }| Identity {
             host,
-            role: role.unwrap_or_else(|| self.caller.role.clone()),
+            role,
             admission: self.caller.admission,
         });
         match holder {
@@ -104,8 +104,7 @@ impl RestrictedBackend {
 #[derive(Serialize, Deserialize)]
 struct Holder {
     host: String,
-    /// Servers of earlier releases leave it out. Any role on that host then counts as the holder.
-    role: Option<String>,
+    role: String,
 }
 
 fn lease_key(lease: LeaseId) -> Key {
@@ -193,7 +192,7 @@ impl Backend for RestrictedBackend {
             value,
             lease: Some(lease.id),
         };
-        let role = Some(self.caller.role.clone());
+        let role = self.caller.role.clone();
         let mut puts = vec![put(lease_key(lease.id), to_json(&Holder { host, role }))];
         if let Some(list) = list {
             puts.push(put(Key::parse(format!("{list}{}", lease.id))?, "".into()));

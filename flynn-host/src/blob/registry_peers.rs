@@ -7,58 +7,14 @@ use std::{
 };
 
 use async_trait::async_trait;
-use flynn_discovery::{Credentials, Identity, Instance, Registry, ServiceName};
+use flynn_discovery::{Credentials, Identity, Registry, ServiceName};
 use parking_lot::Mutex;
 
 use super::{Error, HttpBlobStore, Peer, Peers, Result};
 
-/// Which programs serve blobs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Servers {
-    /// The daemons of hosts, beside their API.
-    Hosts,
-    /// The receivers of cells that began with an earlier release. Until they are upgraded, they keep blobs themselves.
-    Receivers,
-}
-
-impl Servers {
-    /// The attribute of a host's instance in discovery that says that it serves blobs.
-    pub const ATTRIBUTE: &'static str = "blobs";
-
-    /// The servers' role in their certificates.
-    #[must_use]
-    pub const fn role(self) -> &'static str {
-        match self {
-            Self::Hosts => Identity::HOST,
-            Self::Receivers => "receive",
-        }
-    }
-
-    fn service(self) -> ServiceName {
-        let name = match self {
-            Self::Hosts => "flynn-host",
-            Self::Receivers => "blobstore",
-        };
-        ServiceName::parse(name).expect("it is a service name")
-    }
-
-    const fn path(self) -> &'static str {
-        match self {
-            Self::Hosts => HttpBlobStore::PATH,
-            Self::Receivers => "",
-        }
-    }
-
-    fn includes(self, instance: &Instance) -> bool {
-        self == Self::Receivers || instance.attributes.contains_key(Self::ATTRIBUTE)
-    }
-}
-
 /// The blob servers in discovery, except the one at our own address.
 pub struct RegistryPeers {
     registry: Registry,
-    servers: Servers,
     own_addr: String,
     credentials: Credentials,
     /// Clients by address, so that connections are kept.
@@ -66,17 +22,18 @@ pub struct RegistryPeers {
 }
 
 impl RegistryPeers {
-    /// These `servers`; `own_addr` is what we are registered under. Peers are shown `credentials`.
+    /// The attribute of a host's instance in discovery that says that it serves blobs.
+    pub const ATTRIBUTE: &'static str = "blobs";
+
+    /// `own_addr` is what we are registered under. Peers are shown `credentials`.
     #[must_use]
     pub fn new(
         registry: Registry,
-        servers: Servers,
         own_addr: impl Into<String>,
         credentials: impl Into<Credentials>,
     ) -> Self {
         Self {
             registry,
-            servers,
             own_addr: own_addr.into(),
             credentials: credentials.into(),
             known: Mutex::default(),
@@ -96,23 +53,25 @@ impl RegistryPeers {
     }
 
     async fn addrs(&self) -> Result<BTreeSet<String>> {
-        let instances = self.registry.instances(&self.servers.service()).await;
+        let service = ServiceName::parse("flynn-host").expect("it is a service name");
+        let instances = self.registry.instances(&service).await;
         let instances = instances.map_err(|error| Error::Unavailable {
             what: "discovery",
             why: error.to_string(),
         })?;
         let others = instances.into_iter();
-        let others = others.filter(|it| it.addr != self.own_addr && self.servers.includes(it));
+        let others = others
+            .filter(|it| it.addr != self.own_addr && it.attributes.contains_key(Self::ATTRIBUTE));
         Ok(others.map(|it| it.addr).collect())
     }
 
     fn url(&self, addr: &str) -> String {
-        self.credentials.url(addr) + self.servers.path()
+        self.credentials.url(addr) + HttpBlobStore::PATH
     }
 
     fn client(&self, urls: Vec<String>) -> Result<HttpBlobStore> {
         let store = HttpBlobStore::new(urls)?;
-        Ok(store.with_credentials(self.credentials.clone(), self.servers.role()))
+        Ok(store.with_credentials(self.credentials.clone(), Identity::HOST))
     }
 }
 
@@ -136,7 +95,6 @@ impl Peers for RegistryPeers {
 impl fmt::Debug for RegistryPeers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RegistryPeers")
-            .field("servers", &self.servers)
             .field("own_addr", &self.own_addr)
             .finish_non_exhaustive()
     }

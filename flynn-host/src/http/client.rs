@@ -191,25 +191,18 @@ impl Client {
     /// [`Error::Api`].
     pub async fn make_volume(&self, owner: &str, name: &str) -> Result<()> {
         let path = format!("{}/directory", volume(owner, name));
-        match self.http.request(Method::PUT, &path, None::<&()>).await {
-            Ok(IgnoredAny) => Ok(()),
-            // A host of the release before lacks the route, and makes each volume on its first use.
-            Err(error) if error.is_not_found() => Ok(()),
-            Err(error) => Err(error.into()),
-        }
+        let IgnoredAny = self.http.request(Method::PUT, &path, None::<&()>).await?;
+        Ok(())
     }
 
-    /// Is the volume on the host? A host of the release before cannot tell: its answer is `true`.
+    /// Is the volume on the host?
     ///
     /// # Errors
     ///
     /// [`Error::Api`].
     pub async fn has_volume(&self, owner: &str, name: &str) -> Result<bool> {
         let path = format!("{}/directory", volume(owner, name));
-        match self.http.get(&path).await {
-            Err(error) if error.is_not_found() => Ok(true),
-            answer => Ok(answer?),
-        }
+        Ok(self.http.get(&path).await?)
     }
 
     /// Deletes a volume and what it holds. Deleting an absent one succeeds.

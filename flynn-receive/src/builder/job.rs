@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, path::Path, process::ExitCode, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use flynn_discovery::{Credentials, one_line};
+use flynn_discovery::{Credentials, Identity, one_line};
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncWrite, AsyncWriteExt},
@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use super::{Build, Built, BuiltImage, ImageOrder, build_env, image::ImageBuild};
 use crate::{
     Console, Error, ProcessGroup, Result,
-    blob::{BlobName, Capability, HttpBlobStore, Servers},
+    blob::{BlobName, Capability, HttpBlobStore},
     cache,
     process::Launcher,
     slug::temporary_dir,
@@ -210,13 +210,7 @@ fn blobs(order: &JobOrder, query: &str) -> Result<HttpBlobStore> {
     };
     let cell = cell.parse();
     let cell = cell.map_err(|e| Error::upstream("the cell's fingerprint cannot be read", e))?;
-    // A receiver of the release before serves blobs itself.
-    let is_of_host = |url: &String| url.ends_with(HttpBlobStore::PATH);
-    let servers = match order.blobs.iter().all(is_of_host) {
-        true => Servers::Hosts,
-        false => Servers::Receivers,
-    };
-    Ok(blobs.with_credentials(Credentials::Fingerprint(cell), servers.role()))
+    Ok(blobs.with_credentials(Credentials::Fingerprint(cell), Identity::HOST))
 }
 
 async fn terminated() {

@@ -287,7 +287,7 @@ async fn a_worker_registers_only_what_is_at_its_own_addresses() {
         let put = Op::put(key, serde_json::to_vec(&disguised).unwrap());
         assert_eq!(roles.claim(&caller, &put), Claim::Other, "{job}");
     }
-    let instance = instance.with_attribute(Servers::ATTRIBUTE, "");
+    let instance = instance.with_attribute(RegistryPeers::ATTRIBUTE, "");
     let serves_blobs = Op::put(key, serde_json::to_vec(&instance).unwrap());
     assert_eq!(roles.claim(&caller, &serves_blobs), Claim::Other);
     for others in [
@@ -429,7 +429,6 @@ async fn a_worker_reads_what_its_own_jobs_need() {
         "identity/authority",
         "identity/tokens/",
         "leases/7",
-        "receive/capabilities",
         "router/routes/",
     ] {
         assert!(!may(Access::Read, others), "{others}");
@@ -471,7 +470,6 @@ async fn a_host_writes_its_own_status_and_no_others() {
         "identity/",
         "identity/authority",
         "controller/",
-        "receive/",
         "router/keys/",
     ] {
         assert!(!may(Access::Read, secret), "{secret}");

@@ -4,26 +4,26 @@ mod lead;
 mod metrics;
 
 use std::{
-    env, fs, future::pending, io::ErrorKind, net::SocketAddr, os::unix::fs::PermissionsExt as _,
-    path::PathBuf, pin::pin, process::ExitCode, sync::Arc, time::Duration,
+    env, fs, io::ErrorKind, net::SocketAddr, os::unix::fs::PermissionsExt as _, path::PathBuf,
+    pin::pin, process::ExitCode, sync::Arc, time::Duration,
 };
 
 use anyhow::{Context as _, Result};
 use flynn_controller::http::Client as Controller;
 use flynn_discovery::{
     cli::program,
-    http::{Client as Http, Secret, serve, serve_as},
+    http::{Client as Http, Secret, serve},
 };
 use flynn_receive::{
     Receiver, StaticServer,
-    blob::{BlobServer, BlobStore, FsBlobStore, ListOptions, copy_newer, list_all},
+    blob::BlobStore,
     build::JobBuildRunner,
     builder::{build_env, main_in_job},
     garbage,
     ssh::HostKey,
 };
 use tokio::{net::TcpStream, time::sleep};
-use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use tokio_util::sync::CancellationToken;
 
 use self::metrics::CountedBuilds;
 use crate::{
@@ -43,9 +43,7 @@ pub fn main() -> ExitCode {
         (Some("serve-static"), Some(root)) => {
             program::service("flynn-receive", serve_static(root.into()))
         }
-        (Some("serve"), None) => program::service("flynn-receive", receive(false)),
-        // A job that an earlier release has described.
-        (None, None) => program::service("flynn-receive", receive(true)),
+        (Some("serve"), None) => program::service("flynn-receive", receive()),
         _ => program::bad_usage(
             "flynn-receive",
             "it is started by a host: with `serve`, with `build`, or with `serve-static DIR`",
@@ -53,7 +51,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-async fn receive(has_blob_port: bool) -> Result<()> {
+async fn receive() -> Result<()> {
     let mut stop = pin!(program::shutdown()?);
     let job = JobEnv::from_env()?;
     // Listen only while this host's router does, so that the other routers send pushes to receivers that reach the controller.
@@ -63,33 +61,14 @@ async fn receive(has_blob_port: bool) -> Result<()> {
         () = &mut stop => return Ok(()),
     }
     let data_dir = PathBuf::from(job_env::variable("FLYNN_VOLUME_DATA")?);
-    // git runs as other users. An earlier release has left its blobs open.
-    let _ = fs::set_permissions(data_dir.join("blobs"), fs::Permissions::from_mode(0o700));
+    // git runs as other users.
     fs::set_permissions(&data_dir, fs::Permissions::from_mode(0o711))?;
-    // The first port was for blobs then, which hosts of that release ask for until all are upgraded.
-    let (former, ports) = match has_blob_port {
-        true => (
-            Some(job.listen("PORT", "blob store").await?),
-            ["PORT_1", "PORT_2"],
-        ),
-        false => (None, ["PORT", "PORT_1"]),
-    };
-    let ssh_listener = job.listen(ports[0], "receiver").await?;
-    let http_listener = job.listen(ports[1], "receiver").await?;
+    let ssh_listener = job.listen("PORT", "receiver").await?;
+    let http_listener = job.listen("PORT_1", "receiver").await?;
 
     let blobs: Arc<dyn BlobStore> = Arc::new(blobs::of_part(&job)?);
     let capabilities = make_capability_key(&*job.backend).await?;
     let _following = job.follow_admissions();
-    let _former = former.map(|listener| {
-        let server = BlobServer::new(Arc::clone(&blobs), job.keys());
-        let certificate = job.certificate.clone().into();
-        let serving = serve_as(listener, certificate, server.router(), pending());
-        AbortOnDropHandle::new(tokio::spawn(serving))
-    });
-    let _handing_over = match data_dir.join("blobs") {
-        dir if dir.exists() => Some(hand_over(dir, Arc::clone(&blobs)).await?),
-        _ => None,
-    };
 
     let http = controller(router)?;
     let controller = Controller::over(http.clone());
@@ -108,10 +87,7 @@ async fn receive(has_blob_port: bool) -> Result<()> {
     .with_env(env.clone());
     let runner = CountedBuilds::new(runner);
     let counted = Arc::clone(&runner);
-    let _metrics = match has_blob_port {
-        true => None,
-        false => crate::metrics::serve(&job, "PORT_2", move || counted.metrics()).await?,
-    };
+    let _metrics = crate::metrics::serve(&job, "PORT_2", move || counted.metrics()).await?;
     let host_key = HostKey::parse(&job_env::variable("SSH_HOST_KEY")?)?;
     let receiver = Receiver::builder(http, runner, host_key, data_dir.join("repositories"))
         .with_path(env::var("PATH").unwrap_or_default())
@@ -138,33 +114,6 @@ async fn receive(has_blob_port: bool) -> Result<()> {
     collecting.await?;
     Ok(())
 }
-
-/// Copies the blobs that a receiver of the previous release kept in `dir` to the hosts. Pushes wait for it.
-///
-/// Removes `dir` in the end, so that later starts do not depend on a list of all blobs.
-async fn hand_over(dir: PathBuf, blobs: Arc<dyn BlobStore>) -> Result<AbortOnDropHandle<()>> {
-    let former = FsBlobStore::open(&dir).await?;
-    let copied = copy_newer(&former, &*blobs).await;
-    let copied = copied
-        .context("the hosts do not take over the blobs: have all of them run this release, with `flynn-host upgrade`")?;
-    tracing::info!(copied, "the hosts have taken over the blobs");
-    // The receiver that this one replaces may still finish a push with them.
-    Ok(AbortOnDropHandle::new(tokio::spawn(async move {
-        sleep(LONGEST_PUSH).await;
-        let moving = async {
-            former.move_to(&*blobs).await?;
-            if list_all(&former, ListOptions::default()).await?.is_empty() {
-                tokio::fs::remove_dir_all(&dir).await?;
-            }
-            anyhow::Ok(())
-        };
-        if let Err(error) = moving.await {
-            tracing::warn!(%error, "blobs that the hosts have stay here, too");
-        }
-    })))
-}
-
-const LONGEST_PUSH: Duration = Duration::from_secs(3600);
 
 /// The controller behind this host's router, which knows the controllers that are up.
 ///
@@ -223,7 +172,6 @@ async fn serve_static(root: PathBuf) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use flynn_receive::blob::{BlobName, PutOptions, body_of};
     use tokio::{net::TcpListener, time::timeout};
 
     use super::*;
@@ -238,20 +186,5 @@ mod tests {
         drop(listener);
         until_gone(router).await;
         timeout(minute, until_listening(router)).await.unwrap_err();
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn blobs_that_were_handed_over_leave_no_work_for_the_next_start() {
-        let dir = tempfile::tempdir().unwrap();
-        let (old, new) = (dir.path().join("old"), dir.path().join("new"));
-        let former = FsBlobStore::open(&old).await.unwrap();
-        let hosts: Arc<dyn BlobStore> = Arc::new(FsBlobStore::open(new).await.unwrap());
-        let name = BlobName::parse("slugs/a.tgz").unwrap();
-        let put = former.put(&name, body_of("slug"), PutOptions::default());
-        put.await.unwrap();
-        let moving = hand_over(old.clone(), Arc::clone(&hosts)).await.unwrap();
-        moving.await.unwrap();
-        hosts.head(&name).await.unwrap();
-        assert!(!old.exists());
     }
 }

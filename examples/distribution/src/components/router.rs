@@ -79,11 +79,7 @@ pub async fn main() -> Result<()> {
         Err(error) => return Err(error),
     };
     let status_listener = job.listen("PORT_1", "router's status").await?;
-    // A cluster that was bootstrapped by an earlier release gives it no port.
-    let api_listener = match env::var_os("PORT_3") {
-        Some(_) => Some(job.listen("PORT_3", "router's API").await?),
-        None => None,
-    };
+    let api_listener = job.listen("PORT_3", "router's API").await?;
     let keys = job.keys();
     let _following = job.follow_admissions();
     let routes = Arc::new(DiscoveryRouteStore::new(Arc::clone(&job.backend)));
@@ -122,10 +118,8 @@ pub async fn main() -> Result<()> {
     let stopping = CancellationToken::new();
     let stopped = stopping.clone().cancelled_owned();
     let serving = tokio::spawn(serve(status_listener, status, stopped));
-    if let Some(listener) = api_listener {
-        let (own, stopped) = (job.certificate.into(), stopping.clone().cancelled_owned());
-        tokio::spawn(serve_as(listener, own, api, stopped));
-    }
+    let (own, stopped) = (job.certificate.into(), stopping.clone().cancelled_owned());
+    tokio::spawn(serve_as(api_listener, own, api, stopped));
     tracing::info!(addr = %job.host_addr, port, https_port, "routing");
     router.run(listeners, stop).await;
     stopping.cancel();

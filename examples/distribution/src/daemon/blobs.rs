@@ -18,7 +18,7 @@ use flynn_discovery::{
 };
 use flynn_host::blob::{
     self, BlobServer, BlobStore, Bucket, CapabilityKey, FsBlobStore, HttpBlobStore, Peer, Peers,
-    RegistryPeers, ReplicatedBlobStore, S3BlobStore, Servers,
+    RegistryPeers, ReplicatedBlobStore, S3BlobStore,
 };
 use futures::StreamExt as _;
 use tokio::{sync::watch, time::sleep};
@@ -26,7 +26,6 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use crate::{
     blobs::{BUCKET, CAPABILITIES, SETTINGS},
-    cli::is_refusal,
     settings::{self, HOST_PORT},
 };
 
@@ -36,7 +35,6 @@ pub(super) struct Blobs {
     /// What this host serves. Until it knows the cell's settings, it serves nothing.
     served: watch::Sender<Option<Served>>,
     hosts: Arc<RegistryPeers>,
-    receivers: Arc<RegistryPeers>,
 }
 
 #[derive(Debug, Clone)]
@@ -48,14 +46,9 @@ struct Served {
 impl Blobs {
     pub(super) fn new(registry: &Registry, addr: IpAddr, own: &Certificate) -> Self {
         let addr = settings::at(addr, HOST_PORT);
-        let peers = |servers| {
-            let registry = registry.clone();
-            Arc::new(RegistryPeers::new(registry, servers, &*addr, own.clone()))
-        };
         Self {
             served: watch::Sender::default(),
-            hosts: peers(Servers::Hosts),
-            receivers: peers(Servers::Receivers),
+            hosts: Arc::new(RegistryPeers::new(registry.clone(), addr, own.clone())),
         }
     }
 
@@ -148,9 +141,7 @@ impl Peers for Blobs {
             all.push(Peer { id, store });
         }
         // What is here needs no discovery.
-        for others in [&self.hosts, &self.receivers] {
-            all.extend(others.peers().await.unwrap_or_default());
-        }
+        all.extend(self.hosts.peers().await.unwrap_or_default());
         Ok(all)
     }
 }
@@ -185,8 +176,6 @@ async fn follow(backend: Arc<dyn Backend>, told: watch::Sender<Option<Settings>>
             };
             let settings = match read {
                 Ok(settings) => settings,
-                // A host of the release before tells nobody. That cell has none yet.
-                Err(error) if told.borrow().is_none() && is_refusal(&error) => Settings::default(),
                 Err(error) => {
                     tracing::warn!(%error, "the settings of the blob store cannot be read; trying again");
                     // No further change may come, so begin a new watch.

@@ -79,15 +79,12 @@ fn hosts_are_upgraded_one_after_the_other_and_no_request_fails() -> Result<()> {
     cluster.none_failed(load)?;
     same(&users, &jobs(&cluster, &["hello"])?)?;
 
-    // The hosts have what the receivers had, and builds find it.
     for host in 0..3 {
         let slugs = slugs(&cluster, host)?;
         ensure!(slugs.len() == 2, "host {host} has {slugs:?}");
     }
     push(&cluster, "three")?;
     all_are_new(&cluster, programs.path())?;
-    // What the release before did not have is there, too.
-    says(&cluster.flynn(&["provider"])?, &["postgres"])?;
     // Whoever types it again learns that there is nothing to do.
     let before = jobs(&cluster, &[])?;
     let said = upgrade(&mut cluster, 0, None)?;

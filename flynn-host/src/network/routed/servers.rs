@@ -68,11 +68,7 @@ pub(crate) async fn machine_addrs(
 }
 
 async fn workers(backend: &dyn Backend) -> Result<Vec<Entry>, StoreError> {
-    match list_all(backend, &Prefix::parse("cell/workers/")?).await {
-        // Servers of the previous release do not tell a worker. It admits all hosts until they are upgraded.
-        Err(StoreError::Denied { .. }) => Ok(Vec::new()),
-        workers => workers,
-    }
+    list_all(backend, &Prefix::parse("cell/workers/")?).await
 }
 
 /// The shortest time between two readings.

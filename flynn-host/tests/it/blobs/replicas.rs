@@ -12,8 +12,8 @@ use flynn_discovery::{
 use flynn_host::{
     blob::{
         BlobServer, BlobStore, DeleteOptions, Error, FsBlobStore, HttpBlobStore, ListOptions, Peer,
-        Peers, PutOptions, RegistryPeers, ReplicatedBlobStore, Result, Servers, StaticPeers,
-        body_of, list_all,
+        Peers, PutOptions, RegistryPeers, ReplicatedBlobStore, Result, StaticPeers, body_of,
+        list_all,
     },
     conformance::Skip,
 };
@@ -297,12 +297,7 @@ async fn replicas_find_each_other_in_discovery() {
         let local = FsBlobStore::open(dir.path()).await.unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap().to_string();
-        let peers = RegistryPeers::new(
-            registry.clone(),
-            Servers::Hosts,
-            &*addr,
-            Secret::new("s3cret"),
-        );
+        let peers = RegistryPeers::new(registry.clone(), &*addr, Secret::new("s3cret"));
         let store = Arc::new(ReplicatedBlobStore::new(local.clone(), Arc::new(peers)));
         let server = BlobServer::new(Arc::<ReplicatedBlobStore>::clone(&store), keys())
             .with_local(Arc::new(local));
@@ -310,7 +305,7 @@ async fn replicas_find_each_other_in_discovery() {
         let router = Router::new().nest_service(HttpBlobStore::PATH, server.router());
         tokio::spawn(serve(listener, router, stop.clone().cancelled_owned()));
         let instance = Instance::new(format!("host{index}"), addr, "http").unwrap();
-        let instance = instance.with_attribute(Servers::ATTRIBUTE, "");
+        let instance = instance.with_attribute(RegistryPeers::ATTRIBUTE, "");
         let registration = registry
             .register(&service, instance, RegisterOptions::default())
             .await

@@ -33,7 +33,7 @@ use crate::{Error, Result};
 /// The backups of a cluster in a store of blobs, which all members reach.
 #[derive(Clone)]
 pub struct Archive {
-    blobs: Arc<dyn BlobStore>,
+    pub(crate) blobs: Arc<dyn BlobStore>,
     /// All names begin with this.
     dir: String,
     pub(crate) secret: Secret,
@@ -348,6 +348,14 @@ impl Archive {
         match self.blobs.head(&self.name(name)?).await {
             Err(blob::Error::NotFound { .. }) => Ok(false),
             found => Ok(found.map(|_| true)?),
+        }
+    }
+
+    /// Is the blob damaged, or has it another content?
+    pub(crate) async fn differs(&self, name: &str, content: &[u8]) -> Result<bool> {
+        match self.get(name).await {
+            Err(Error::Backup { .. }) => Ok(true),
+            stored => Ok(stored? != content),
         }
     }
 

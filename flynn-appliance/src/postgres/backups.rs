@@ -25,7 +25,7 @@ use crate::{
     Backups, Datastore as _, Error, Restored, Result, Status, Stop,
     archive::{Archive, BLOCK, Base, Good, MARGIN_MS, Trial},
     backups::{BETWEEN_LOOKS, no_archive, pause_after, primary_of_last},
-    cluster::Role,
+    cluster::{Role, Writes},
     disk::{check_room, clear, file, free_bytes},
     user_files,
 };
@@ -44,8 +44,8 @@ impl Postgres {
     async fn store_log(&self, archive: &Archive, status: &watch::Receiver<Status>) {
         let mut is_failing = false;
         loop {
-            let is_primary = matches!(status.borrow().role, Some(Role::Lead(_)));
-            let stored = self.store_finished(archive, is_primary).await;
+            let role = status.borrow().role.clone();
+            let stored = self.store_finished(archive, role.as_ref()).await;
             match &stored {
                 Err(error) if !is_failing => {
                     tracing::warn!(error = %one_line(error), "cannot store the write-ahead log; trying again");
@@ -69,7 +69,12 @@ impl Postgres {
     }
 
     /// Stores the finished files of the log. Copies have them, too, and store those that the primary has missed.
-    pub(super) async fn store_finished(&self, archive: &Archive, is_primary: bool) -> Result<()> {
+    pub(super) async fn store_finished(
+        &self,
+        archive: &Archive,
+        role: Option<&Role>,
+    ) -> Result<()> {
+        let is_primary = matches!(role, Some(Role::Lead(_)));
         let spool = self.settings.dir.join(SPOOL);
         let names = waiting(&spool)?;
         let is_due = |name: &String| {
@@ -86,19 +91,23 @@ impl Postgres {
         // The first files after a fork go to the old series: those of a copy may hold writes that were given up. Those of the
         // primary begin the new series, too.
         let forks = [Some(&own), (is_forked && is_primary).then_some(&last)];
+        // The file of a copy can differ from the primary's, and still have the same writes.
+        let compares = !is_forked && role == Some(&Role::Lead(Writes::Alone));
         for name in names.iter().filter(|name| is_forked || is_due(name)) {
             let path = spool.join(name);
             for fork in forks.iter().flatten() {
                 let stored = format!("log/{system}{fork}/{name}");
                 if !archive.has(&stored).await? {
-                    let log = path.clone();
-                    let read = spawn_blocking(move || user_files::read(&log)).await;
-                    let content = read.unwrap_or_else(|cancelled| Err(cancelled.into()));
-                    let content = content.map_err(|source| file(&path, source))?;
+                    let content = read(&path).await?;
                     let put = timeout(UPLOAD, archive.put(&stored, content)).await;
                     put.map_err(|_| {
                         Error::backup(format!("{stored} was not stored within {UPLOAD:?}"))
                     })??;
+                } else if compares && archive.differs(&stored, &read(&path).await?).await? {
+                    tracing::warn!(
+                        "the backups have other writes than this server, as when a snapshot of its disk is put back: beginning a new series of backups"
+                    );
+                    return Archive::fork(&*archive.blobs).await;
                 }
             }
             // On another thread: a stall of the disk must not hold up the renewal of the lease.
@@ -307,6 +316,14 @@ impl Postgres {
         let id = control.first_chunk().copied().unwrap_or_default();
         Ok(u64::from_ne_bytes(id).to_string())
     }
+}
+
+/// Reads a file of the log on another thread.
+async fn read(path: &Path) -> Result<Vec<u8>> {
+    let log = path.to_owned();
+    let read = spawn_blocking(move || user_files::read(&log)).await;
+    let content = read.unwrap_or_else(|cancelled| Err(cancelled.into()));
+    content.map_err(|source| file(path, source))
 }
 
 /// Returns when the server's log takes `bytes` more of the disk than now. The free disk would not tell: the backup may go there, too.

@@ -21,7 +21,7 @@ use crate::{
     Datastore as _, Error, Restored, Result, Stop,
     archive::{Archive, BLOCK, Base, Good, now_ms},
     backups::no_archive,
-    cluster::Writes,
+    cluster::{Role, Writes},
     disk::{clear, file, lock_dir},
     server::runs,
     user_files,
@@ -234,7 +234,8 @@ impl Postgres {
         past.stop(Stop::Cleanly).await?;
         // Store the new timeline before anything is written on it: later restores look for it, and a cluster that
         // begins after this one must not take the same number.
-        past.store_finished(archive, true).await?;
+        let role = Role::Lead(Writes::Refused);
+        past.store_finished(archive, Some(&role)).await?;
         self.replace_data(&past.data())?;
         remove(&past.settings.dir)
     }

@@ -3,6 +3,7 @@
 mod holes;
 mod restarts;
 mod schemas;
+mod snapshots;
 mod undo;
 
 use std::{fs, path::PathBuf, sync::Arc, time::Duration};

@@ -343,7 +343,10 @@ fn lead(state: &State, peers: &BTreeMap<InstanceId, Peer>, local: &Local) -> Ste
             _ => Role::Lead(usual),
         });
     };
-    let is_ready = |id: &&InstanceId| peers.contains_key(*id) && followers.contains_key(*id);
+    // Writes wait until the new sync has applied its backlog. A primary that needs none can go on meanwhile.
+    let is_near = |peer: &Peer| !peer.is_behind || usual != Writes::Alone;
+    let is_ready =
+        |id: &&InstanceId| peers.get(*id).is_some_and(is_near) && followers.contains_key(*id);
     let Some(successor) = state.asyncs.iter().find(is_ready) else {
         return Step::Be(Role::Lead(usual));
     };
@@ -556,6 +559,31 @@ mod tests {
                 (id.clone(), serde_json::from_value::<Peer>(json).unwrap())
             });
             let step = lead(&state, &peers.collect(), &local);
+            assert_eq!(step, Step::Be(Role::Lead(writes)));
+        }
+    }
+
+    #[test]
+    fn a_primary_that_is_alone_takes_writes_until_its_first_copy_has_caught_up() {
+        let [primary, copy] = ["a", "b"].map(|id| InstanceId::parse(id).unwrap());
+        let state = State {
+            generation: 1,
+            primary: primary.clone(),
+            sync: None,
+            asyncs: vec![copy.clone()],
+            is_singleton: true,
+        };
+        let local = Local {
+            link: Some(Link::Leads {
+                position: 9,
+                followers: [(copy.clone(), 1)].into(),
+            }),
+            ..Local::new(primary, true)
+        };
+        for (is_behind, writes) in [(true, Writes::Alone), (false, Writes::Refused)] {
+            let json = serde_json::json!({"id": copy, "addr": "", "is_online": true, "is_behind": is_behind});
+            let peers = [(copy.clone(), serde_json::from_value(json).unwrap())];
+            let step = lead(&state, &peers.into(), &local);
             assert_eq!(step, Step::Be(Role::Lead(writes)));
         }
     }

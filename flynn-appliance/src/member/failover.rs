@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::{DISK_HANGS, Worker, next, to_json, view::View};
 use crate::{
     Error, Result, Stop,
-    cluster::{self, Peer, State},
+    cluster::{self, MAX_DETACHED, Peer, State},
 };
 
 /// Asks the primary of the cluster `service` to hand over to its sync. Returns the new primary when that has a sync itself.
@@ -25,6 +25,21 @@ pub async fn fail_over(backend: &dyn Backend, service: &ServiceName) -> Result<P
         why,
     };
     let (mut view, mut events) = View::watch(backend, service).await?;
+    // Writes would wait until that copy has all that it lacks.
+    let is_detached = |view: &View| {
+        let next = view.state.as_ref().and_then(|it| it.next_sync(&view.peers));
+        next.is_some_and(|it| it.is_detached)
+    };
+    let attached = async {
+        while is_detached(&view) {
+            view.apply(next(&mut events).await?);
+        }
+        Ok::<_, Error>(())
+    };
+    let detached = |_| {
+        refused("a copy does not follow yet, and nobody could write until it does: try again later")
+    };
+    timeout(MAX_DETACHED, attached).await.map_err(detached)??;
     let before = view
         .state
         .clone()

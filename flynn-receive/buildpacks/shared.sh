@@ -131,11 +131,6 @@ denying_htaccess() {
     } | sed -n '1{s,^[.]/,,;p}'
 }
 
-# Prints the first .htaccess in or among the arguments with which Apache would ask for a password.
-htaccess_with_password() {
-    grep -rliEs --include=.htaccess '^[[:space:]]*Require[[:space:]]+([a-z]+-)?(user|group)' -- "$@" | head -n 1
-}
-
 # Any rewrite may guard files, and no pattern tells which do.
 warn_of_rewrites() {
     { grep -RliEs --include=.htaccess '^[[:space:]]*(RewriteRule|Redirect)' "$@" || true; } | sed 's,^[.]/,,; s,^[.]flynn/site/,,; 5q' |
@@ -150,7 +145,11 @@ serve_files() {
     if grep -Eqs '"basic_auth"[[:space:]]*:[[:space:]]*true' static.json "$1/static.json"; then
         fail "static.json asks for a password, and the file server checks none: type \`flynn route update DOMAIN --basic-auth USER\` for each route, then remove \`basic_auth\` from the file"
     fi
-    guard=$(htaccess_with_password .htaccess "$1")
+    # The file server takes the place of http-server and live-server.
+    if [ -n "${NODE_HTTP_SERVER_PASSWORD-}" ] || grep -Eiqs '"start"[[:space:]]*:[[:space:]]*"([^"\]|\\.)*(--password|--htpasswd|_SERVER_PASSWORD)' package.json "$1/package.json"; then
+        fail "the start script of package.json, or NODE_HTTP_SERVER_PASSWORD, asks for a password, and the file server checks none: type \`flynn route update DOMAIN --basic-auth USER\` for each route, then remove the password"
+    fi
+    guard=$(grep -rliEs --include=.htaccess '^[[:space:]]*Require[[:space:]]+([a-z]+-)?(user|group)' -- .htaccess "$1" | head -n 1)
     if [ -f Staticfile.auth ] || [ -f "$1/Staticfile.auth" ]; then guard=Staticfile.auth; fi
     [ -z "$guard" ] ||
         fail "${guard#.flynn/site/} asks for a password, and the file server checks none: type \`flynn route update DOMAIN --basic-auth USER\` for each route, or \`flynn route add http DOMAIN/DIRECTORY --basic-auth USER\` for one directory, then remove the file"

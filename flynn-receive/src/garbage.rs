@@ -172,9 +172,6 @@ pub async fn collect(
     for digest in registry::parts_of(blobs, images).await? {
         needed.insert(registry::part(digest)?.to_string());
     }
-    if needed.is_empty() {
-        return Ok(0);
-    }
     let mut deleted = 0;
     for blob in &old {
         let name = blob.name.as_str();

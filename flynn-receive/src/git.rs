@@ -128,8 +128,6 @@ impl Repositories {
             let mut init = repository.git(["init", "--quiet", "--bare", "--initial-branch=main"]);
             init.arg(self.template());
             output(init).await?;
-            // Earlier releases kept the repository there, and ran git as root in it.
-            let _ = tokio::fs::remove_dir_all(self.dir.join(format!("{app_id}.git"))).await;
         }
         Ok(repository)
     }

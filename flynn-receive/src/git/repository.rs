@@ -230,7 +230,8 @@ impl Repository {
                     "git could not read the commit that was pushed: {why}"
                 )));
             }
-            if to.join(".gitmodules").exists() {
+            // A pushed link is not followed: the output would tell whether its target exists here.
+            if to.join(".gitmodules").symlink_metadata().is_ok() {
                 let listed = links
                     .output()
                     .and_then(|it| submodules::note(&it.stdout, &to));

@@ -42,8 +42,6 @@ fn a_start_script_that_runs_a_server_is_not_taken_for_a_site() {
         ("vite build && node server.js", "npm start"),
         ("webpack --watch & node server.js", "npm start"),
         ("vite-node server.ts", "npm start"),
-        ("http-server dist --username a --password $PW", "npm start"),
-        ("live-server --htpasswd=users dist", "npm start"),
         ("vite", ".flynn/static-server"),
         ("vite build && vite preview", ".flynn/static-server"),
         ("webpack-dev-server --open", ".flynn/static-server"),
@@ -55,6 +53,24 @@ fn a_start_script_that_runs_a_server_is_not_taken_for_a_site() {
             .file("dist/index.html", "");
         let said = said_by("node/bin/release", &app);
         assert!(said.contains(&format!("web: {web:?}")), "{start}: {said}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_site_whose_start_script_asks_for_a_password_is_refused() {
+    for (start, buildpacks) in [
+        (r#"http-server \"dist\" --password $PW"#, "node\n"),
+        ("live-server --htpasswd=users dist", "node\nstatic\n"),
+        ("http-server --password secret", "static\n"),
+    ] {
+        let mut app = Workshop::new();
+        let package = format!(r#"{{"scripts": {{"build": "true", "start": "{start}"}}}}"#);
+        app.file("package.json", &package)
+            .file("index.html", "")
+            .file("dist/index.html", "")
+            .file(".buildpacks", buildpacks);
+        app.refusal().await;
+        assert!(app.output.contains("asks for a password"), "{}", app.output);
     }
 }
 

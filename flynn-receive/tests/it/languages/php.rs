@@ -85,13 +85,12 @@ async fn php_publishes_no_file_that_herokus_server_would_hide() {
             workshop.output
         );
     }
-    let mut above = Workshop::new();
-    above
-        .file("public/index.php", "")
-        .file(".htaccess", "Require valid-user\n");
-    above.refusal().await;
-    let said = ".htaccess asks for a password";
-    assert!(above.output.contains(said), "{}", above.output);
+    for guard in ["Require valid-user\n", "Require ip 10.0.0.0/8\n"] {
+        let mut above = Workshop::new();
+        above.file("public/index.php", "").file(".htaccess", guard);
+        above.refusal().await;
+        assert!(above.output.contains("may restrict"), "{}", above.output);
+    }
     let mut worker = Workshop::new();
     worker
         .file("composer.json", "{}")

@@ -46,7 +46,7 @@ fn only_an_object_at_the_top_of_a_module_is_taken_for_the_app() {
             "# old = Flask(1)\napp: Flask = Flask(2)\n",
             "gunicorn app:app",
         ),
-        ("def create_app():\n  app = Flask(1)\n", "python3 app.py"),
+        ("def create_app():\n  app = Flask(1)\n", ""),
     ] {
         let app = Workshop::new();
         app.file("app.py", source);
@@ -55,7 +55,7 @@ fn only_an_object_at_the_top_of_a_module_is_taken_for_the_app() {
             "mkdir -p .venv/bin && cp /bin/true .venv/bin/gunicorn",
         );
         let said = said_by("python/bin/release", &app);
-        assert!(said.contains(&format!("web: {web:?}")), "{said}");
+        assert_eq!(said.split('"').nth(1).unwrap_or_default(), web, "{said}");
     }
 }
 

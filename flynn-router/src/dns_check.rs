@@ -75,7 +75,9 @@ fn problem(
 }
 
 fn list(addrs: &BTreeSet<IpAddr>) -> String {
-    let addrs: Vec<String> = addrs.iter().map(IpAddr::to_string).collect();
+    /// The text is stored in the route, and a domain's owner chooses its addresses.
+    const MOST: usize = 16;
+    let addrs: Vec<String> = addrs.iter().take(MOST).map(IpAddr::to_string).collect();
     addrs.join(", ")
 }
 

@@ -164,6 +164,14 @@ mod tests {
         }
     }
 
+    /// The first credentials that fit are the only ones that the route takes from then on.
+    #[test]
+    fn a_password_has_one_spelling() {
+        let auth = BasicAuth::new("anna", "secret").unwrap();
+        assert!(auth.fits(b"anna:secret"));
+        assert!(!auth.fits(b"anna:secret\0"));
+    }
+
     #[tokio::test(start_paused = true)]
     async fn who_is_wrong_too_often_has_to_wait_also_with_the_right_password() {
         let password = PasswordCheck::new(BasicAuth::new("anna", "secret").unwrap());

@@ -79,7 +79,9 @@ impl BasicAuth {
         let password = password.and_then(|rest| rest.strip_prefix(b":"));
         // A wrong name takes as long as a wrong password.
         let fits = pbkdf2::verify(ALGORITHM, iterations, &salt, password.unwrap_or(b""), &hash);
-        password.is_some() && fits.is_ok()
+        // HMAC pads a short password with zeros, and hashes a long one. Those other spellings must not fit.
+        let is_text = str::from_utf8(shown).is_ok_and(|it| !it.contains('\0'));
+        password.is_some() && fits.is_ok() && is_text
     }
 }
 

@@ -269,6 +269,10 @@ impl RouteStore for DiscoveryRouteStore {
                         has_list = true;
                         if !view.is_empty() && is_empty_reset(&event) {
                             tracing::error!("{LOST}");
+                            // Revisions may begin anew, and a new route must win against a lost one.
+                            for lost in view.values_mut() {
+                                lost.created = Revision::default();
+                            }
                         } else {
                             apply(&mut view, event);
                         }

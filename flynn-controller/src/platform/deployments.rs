@@ -69,6 +69,18 @@ impl Platform {
             is_back &= is_known;
             wanted.processes.entry(name.clone()).or_insert(*count);
         }
+        // A deployment stops only the jobs of the current release.
+        for other in self.store.formations(Some(&app.id)).await? {
+            if other.release == current || other.release == release.id {
+                continue;
+            }
+            for (name, _) in wanted.processes.iter().filter(|it| *it.1 > 0) {
+                if other.processes.get(name) == Some(&1) && self.total_jobs(&app, name).await? == 1
+                {
+                    self.check_second_job(&app, name).await?;
+                }
+            }
+        }
         let state = self.cluster.snapshot().await?;
         let old = match self.current_release(&app.id).await {
             // A deployment is how a damaged release is replaced.

@@ -1,5 +1,7 @@
 //! Databases, and who makes them. Both are kept by their names, which are unique.
 
+use std::collections::BTreeSet;
+
 use flynn_discovery::backend::{Condition, Key};
 
 use super::{Store, Stored, Txn, key, prefix, values};
@@ -170,16 +172,17 @@ impl Store {
     /// The apps that [lead to](Self::leads_to) a database. Only those that had it last count: anybody can guess some of its variables.
     pub(crate) async fn users_of(&self, resource: &Resource) -> Result<Vec<String>> {
         let (all, mut users) = (self.resources().await?, Vec::new());
-        let apps = self.apps().await?.into_iter();
-        for app in apps.filter(|app| resource.apps.contains(&app.id)) {
-            if self.leads_to(&app, resource, &all).await? {
+        for id in &resource.apps {
+            if let Some(app) = self.app(id).await?
+                && self.leads_to(&app, resource, &all).await?
+            {
                 users.push(app.id);
             }
         }
         Ok(users)
     }
 
-    /// Does the app's current release lead to a database, or the one that is being deployed?
+    /// Does a release of the app lead to a database: the current one, one that has jobs, or the one that is being deployed?
     pub(crate) async fn leads_to(
         &self,
         app: &App,
@@ -191,7 +194,10 @@ impl Store {
         // Read after the deployment, which may have just ended.
         let stored = self.find_app(&app.id).await?;
         let app = stored.as_ref().map_or(app, |it| &it.value);
-        for id in app.release.iter().chain(&new) {
+        let formations = self.formations(Some(&app.id)).await?;
+        let active = formations.iter().filter(|it| it.is_active());
+        let ids = active.map(|it| &it.release).chain(&app.release).chain(&new);
+        for id in BTreeSet::from_iter(ids) {
             let release = self.release(id).await?.unwrap_or_default();
             if self.is_in(app, release, resource, all).await? {
                 return Ok(true);

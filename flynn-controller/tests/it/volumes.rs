@@ -1,6 +1,7 @@
 //! Volumes: they belong to the app, keep its jobs on their host, and can be had back for a while.
 
 mod closed_host;
+mod releases;
 
 use std::{sync::Arc, time::Duration};
 

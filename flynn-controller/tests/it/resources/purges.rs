@@ -278,3 +278,21 @@ async fn an_app_with_a_copied_url_is_told_that_this_keeps_no_database() {
         assert_eq!(told.contains("resource attach NAME"), is_warned, "{told}");
     }
 }
+
+#[tokio::test]
+async fn a_database_is_not_deleted_under_the_jobs_of_an_earlier_release() {
+    let databases = Arc::new(Databases::default());
+    let mut world = world_with(&databases).await;
+    let (user, platform) = (world.user().await, &world.platform);
+    let app = platform.app("shop").await.unwrap();
+    let release = platform.create_release(release_of(&app, "ok")).await;
+    let release = release.unwrap().id;
+    platform.set_release("shop", &release).await.unwrap();
+    user.says("-a shop resource add postgres").await;
+    let with_it = platform.current_release("shop").await.unwrap().unwrap();
+    user.says("-a shop resource remove postgres").await;
+
+    platform.scale(scale_to(&with_it, 1)).await.unwrap();
+    platform.purge_resources(after(7 * 24 + 2)).await.unwrap();
+    assert_eq!(databases.count(), 1);
+}

@@ -252,6 +252,10 @@ impl Platform {
                 ),
             });
         }
+        // The command would get the job's rights, for which `run` asks the same role.
+        if placed.spec.partition == Partition::Background || placed.spec.makes_containers {
+            self.require_for("a command in a build", Role::Operator, &Place::CLUSTER)?;
+        }
         let release = self.store.release(&job.release).await?.unwrap_or_default();
         let launched = NewExec {
             args: launched(command.args.clone(), &release),

@@ -1,5 +1,7 @@
 //! What attackers did to similar platforms, tried by people with few rights. And what ends when somebody loses theirs.
 
+mod weak_rights;
+
 use std::sync::{Arc, atomic::Ordering};
 
 use flynn_controller::{

@@ -28,7 +28,7 @@ use crate::{
         DASHBOARD_HEADER, ONLY_APP_HEADER, PUSHER_HEADER, Secret, WEBHOOK_HEADER,
         open_requests::too_many,
     },
-    model::Login,
+    model::{Login, Role},
 };
 
 /// How many changes an account may ask one controller for in a day. More would soon push all else out of the audit log.
@@ -77,7 +77,7 @@ pub(super) async fn authenticate(
     };
     let is_change = !request.method().is_safe();
     if is_change && !caller.has_api_key() {
-        request = match count_change(&server, caller.name(), request).await {
+        request = match count_change(&server, &caller, request).await {
             Ok(request) => request,
             Err(failure) => return failure.into_response(),
         };
@@ -156,7 +156,18 @@ fn is_for_revocation(request: &Request) -> bool {
 }
 
 /// Reads the body of a change, and counts the change among those that an account may ask for in a day.
-async fn count_change(server: &Server, name: &str, request: Request) -> Result<Request, Failure> {
+async fn count_change(
+    server: &Server,
+    caller: &Caller,
+    request: Request,
+) -> Result<Request, Failure> {
+    let name = caller.name();
+    // A token that only reads has a count of its own, or its holder could keep the account from changing anything.
+    let only_reads = caller
+        .rights()
+        .scope
+        .as_ref()
+        .is_some_and(|it| it.role == Role::Viewer);
     let is_free = is_for_revocation(&request);
     let (head, body) = request.into_parts();
     let reading = read_body(body, MAX_JSON_BYTES);
@@ -167,7 +178,7 @@ async fn count_change(server: &Server, name: &str, request: Request) -> Result<R
     }
     let body = reading.await?;
     let changes = 1 + body.len() / BYTES_OF_A_CHANGE;
-    if !(0..changes).all(|_| server.changes.take(name, MAX_CHANGES)) {
+    if !(0..changes).all(|_| server.changes.take((name, only_reads), MAX_CHANGES)) {
         return Err(too_many(format!(
             "{name} has asked for {MAX_CHANGES} changes within a day, counting one more for each {} KiB: try again tomorrow",
             BYTES_OF_A_CHANGE >> 10

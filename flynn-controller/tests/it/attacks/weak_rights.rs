@@ -1,0 +1,52 @@
+//! A weak role gets nothing by a detour.
+
+use flynn_controller::model::{App, Grant, NewExec, NewJob, Place, Role};
+use flynn_sched::JobId;
+
+use super::token;
+use crate::{
+    rights::{People, Scene, person},
+    world::KEY,
+};
+
+#[tokio::test]
+async fn a_token_that_only_reads_does_not_use_up_the_changes_of_its_account() {
+    let scene = Scene::new(&People::new().await).await;
+    let login = person(&scene.client(KEY), "ann", Role::Admin, Place::CLUSTER).await;
+    let scope = Grant {
+        role: Role::Viewer,
+        place: Place::CLUSTER,
+    };
+    let reader = token(&scene.client(&login), "ann", Some(scope), None).await;
+    let large = format!("POST /apps {}", " ".repeat(1_000_000));
+    while !scene.send(&reader, &large).await.1.contains("within a day") {}
+    let created = scene.client(&login).create_app(&App::named("new")).await;
+    created.unwrap();
+}
+
+#[tokio::test]
+async fn only_who_may_start_a_build_s_job_runs_a_command_in_it() {
+    let people = People::new().await;
+    let scene = Scene::new(&people).await;
+    let build = NewJob {
+        args: vec!["ok".to_owned()],
+        partition: "background".to_owned(),
+        ..NewJob::default()
+    };
+    let _controller = scene.world.controller();
+    let job = scene.world.platform.run("crimson-shop", &build).await;
+    let id = JobId::parse(job.unwrap().uuid).unwrap();
+    let placed = scene
+        .world
+        .until("the build's job", |it| it.job(&id).is_some());
+    placed.await;
+    let shell = NewExec {
+        args: vec!["sh".to_owned()],
+        ..NewExec::default()
+    };
+    for (who, may) in [("developer", false), ("cluster operator", true)] {
+        let client = scene.client(people.token(who));
+        let ran = client.exec("crimson-shop", id.as_str(), &shell).await;
+        assert_eq!(ran.is_ok(), may, "{who}: {:?}", ran.err());
+    }
+}

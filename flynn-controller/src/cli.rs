@@ -152,8 +152,12 @@ fn conflict_with_app(command: &Command, app: &str) -> Option<String> {
 
 /// The position of the first command in `args`, if it is none of ours.
 fn unknown_command(args: &[OsString]) -> Option<usize> {
+    if args.get(1)? == "help" {
+        return (args.len() == 3).then_some(2);
+    }
     let lenient = Cli::command().allow_external_subcommands(true);
     let matches = lenient.try_get_matches_from(args).ok()?;
+    // clap keeps the words after an unknown command under the empty id.
     let rest = matches.subcommand()?.1.try_get_raw("").ok()??;
     Some(args.len() - rest.len() - 1)
 }

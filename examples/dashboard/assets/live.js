@@ -78,7 +78,7 @@ document.addEventListener('visibilitychange', refresh);
 function ask(question) {
   const dialog = document.getElementById('question');
   // One answer must not count for two questions.
-  if (dialog.open) return Promise.resolve(false);
+  if (dialog.open) return new Promise((resolve) => dialog.addEventListener('close', () => setTimeout(() => resolve(ask(question))), { once: true }));
   document.getElementById('question-text').textContent = question;
   dialog.returnValue = '';
   dialog.showModal();
@@ -93,7 +93,7 @@ function tell(text) {
   done.hidden = false;
   clearTimeout(fading);
   const hide = () => (done.hidden = true);
-  document.onclick = text.length < 80 ? null : ({ target }) => target === done || hide();
+  document.onclick = text.length < 80 ? null : ({ target }) => { if (target !== done) hide(); };
   done.style.pointerEvents = text.length < 80 ? '' : 'auto';
   if (text.length < 80) fading = setTimeout(hide, 8000);
 }

@@ -300,7 +300,7 @@ async fn similar(client: &Client, name: &str) -> Option<String> {
 pub(super) async fn release(client: &Client, app: &App, named: Option<&str>) -> Result<Release> {
     let name = named.or(app.release.as_deref()).with_context(|| {
         format!(
-            "{0} has no release yet; push its code with git, or type `flynn -a {0} deploy`",
+            "{0} has no release yet; push its code with git, or type `flynn -a {0} deploy DIRECTORY`",
             app.name
         )
     })?;

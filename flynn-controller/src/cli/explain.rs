@@ -188,9 +188,9 @@ fn show(explained: &Explained) -> String {
 fn no_release(app: &App) -> Problem {
     let app = &app.name;
     let cause = format!(
-        "{app} has no release yet, so nothing of it can run. Push its code with git, or deploy this directory:"
+        "{app} has no release yet, so nothing of it can run. Push its code with git, or deploy its directory:"
     );
-    Problem::new(cause).try_command(format!("flynn -a {app} deploy"))
+    Problem::new(cause).try_command(format!("flynn -a {app} deploy DIRECTORY"))
 }
 
 pub(super) fn in_maintenance(app: &App, route: &Route) -> Option<Problem> {

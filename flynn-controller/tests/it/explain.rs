@@ -27,7 +27,7 @@ async fn an_app_that_is_not_as_wanted_is_explained_with_the_command_that_mends_i
     let explained = user.says("-a blog explain").await;
     assert_eq!(
         explained,
-        "! blog has no release yet, so nothing of it can run. Push its code with git, or deploy this directory:\n    $ flynn -a blog deploy\n"
+        "! blog has no release yet, so nothing of it can run. Push its code with git, or deploy its directory:\n    $ flynn -a blog deploy DIRECTORY\n"
     );
 
     // Another app has most of the one host.

@@ -10,6 +10,7 @@ async fn the_words_of_other_platforms_count_only_as_the_first_command() {
     let user = world.user().await;
     user.says("create addons").await;
     user.says("-a addons addons").await;
+    user.says("help rollback").await;
     for (command, wrong) in [
         ("deployment stop", "scale"),
         ("deployment rollback", "'release'"),

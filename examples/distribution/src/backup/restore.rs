@@ -259,6 +259,9 @@ fn in_turn(store: Store, apps: &[App]) -> (Store, Store) {
             *value = Value::Object(app).to_string().into();
         }
     }
+    // A deployment goes on as soon as it is written, and must find the formations of both its releases.
+    let is_deployment = |op: &Op| op.key().as_str().starts_with("controller/state/deploy");
+    last.sort_by_key(|ops| ops.iter().any(is_deployment));
     (first, last)
 }
 

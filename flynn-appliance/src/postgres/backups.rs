@@ -97,17 +97,21 @@ impl Postgres {
             let path = spool.join(name);
             for fork in forks.iter().flatten() {
                 let stored = format!("log/{system}{fork}/{name}");
-                if !archive.has(&stored).await? {
+                let is_stored = archive.has(&stored).await?;
+                if compares
+                    && has_other_writes(archive, &stored, is_stored.then_some(&*path)).await?
+                {
+                    tracing::warn!(
+                        "the backups have other writes than this server, as when a snapshot of its disk is put back: beginning a new series of backups"
+                    );
+                    return Archive::fork(&*archive.blobs).await;
+                }
+                if !is_stored {
                     let content = read(&path).await?;
                     let put = timeout(UPLOAD, archive.put(&stored, content)).await;
                     put.map_err(|_| {
                         Error::backup(format!("{stored} was not stored within {UPLOAD:?}"))
                     })??;
-                } else if compares && archive.differs(&stored, &read(&path).await?).await? {
-                    tracing::warn!(
-                        "the backups have other writes than this server, as when a snapshot of its disk is put back: beginning a new series of backups"
-                    );
-                    return Archive::fork(&*archive.blobs).await;
                 }
             }
             // On another thread: a stall of the disk must not hold up the renewal of the lease.
@@ -316,6 +320,21 @@ impl Postgres {
         let id = control.first_chunk().copied().unwrap_or_default();
         Ok(u64::from_ne_bytes(id).to_string())
     }
+}
+
+/// Is the log in `archive` not ours? If it has the file `stored`, that is compared with `ours`. Otherwise it must have no later one.
+async fn has_other_writes(archive: &Archive, stored: &str, ours: Option<&Path>) -> Result<bool> {
+    if let Some(ours) = ours {
+        return archive.differs(stored, &read(ours).await?).await;
+    }
+    // Other names are those of notes about bases and timelines, which come in no order.
+    let is_segment = |name: &str| name.rsplit('/').next().is_some_and(|it| it.len() == 24);
+    let Some((dir, _)) = stored.rsplit_once('/').filter(|_| is_segment(stored)) else {
+        return Ok(false);
+    };
+    let (dir, after) = (format!("{dir}/"), archive.name(stored)?);
+    let later = archive.list_after(&dir, Some(after)).await?;
+    Ok(later.iter().any(|it| is_segment(it.name.as_str())))
 }
 
 /// Reads a file of the log on another thread.

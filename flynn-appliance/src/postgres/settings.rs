@@ -198,7 +198,7 @@ const FIXED: &[(&str, &str)] = &[
 const ARCHIVE: &[(&str, &str)] = &[
     (
         "archive_command",
-        "gzip -1 < %p > ../spool/%f.new && sync ../spool/%f.new && mv ../spool/%f.new ../spool/%f",
+        "gzip -1n < %p > ../spool/%f.new && sync ../spool/%f.new && mv ../spool/%f.new ../spool/%f",
     ),
     ("archive_timeout", "60s"),
 ];

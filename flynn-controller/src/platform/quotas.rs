@@ -410,8 +410,10 @@ pub(super) fn for_quota(jobs: u64, spec: &JobSpec) -> TeamUsage {
     if spec.metadata.contains_key(NewJob::BUILD_META) {
         return build_usage(spec);
     }
+    // A request above the limit takes that room from others, too.
+    let memory = spec.limit.memory_bytes.max(spec.request.memory_bytes);
     TeamUsage {
-        memory_bytes: spec.limit.memory_bytes.saturating_mul(jobs),
+        memory_bytes: memory.saturating_mul(jobs),
         ..for_share(jobs, spec)
     }
 }

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use flynn_controller::{
     Error,
-    model::{App, Cron, NewDeployment, Release, TeamLimits},
+    model::{App, Cron, Limits, NewDeployment, Release, TeamLimits},
 };
 use flynn_sched::{ClusterState, GroupId};
 
@@ -177,4 +177,23 @@ async fn a_team_with_many_removed_databases_gets_no_new_one() {
     add("shop").await.unwrap_err();
     set_quota(11).await;
     add("shop").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_request_above_the_limit_counts_against_the_quota() {
+    let world = World::with_hosts(4).await;
+    let platform = &world.platform;
+    let (shop, _) = of_red(platform, "shop").await;
+    let quota = TeamLimits {
+        memory_bytes: Some(1 << 30),
+        ..TeamLimits::default()
+    };
+    platform.put_quota("red", quota).await.unwrap();
+    let mut release = release_of(&shop, "sleep");
+    let (request, limit) = (Some(2 << 30), Some(32 << 20));
+    let web = release.processes.get_mut("web").unwrap();
+    web.resources.memory = Some(Limits { request, limit });
+    let release = platform.create_release(release).await.unwrap();
+    let refused = platform.scale(scale_to(&release, 1)).await.unwrap_err();
+    assert!(refused.to_string().contains("quota"), "{refused}");
 }

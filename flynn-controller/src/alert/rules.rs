@@ -132,18 +132,26 @@ pub(crate) fn judge(facts: &Facts, now: Time) -> Findings {
             .or_default()
             .push(job);
     }
+    let deployments = catalog.deployments.values().map(|it| &it.deployment);
+    let open = deployments.clone().filter(|it| !it.status.is_final());
+    let goals: BTreeMap<_, _> = open.map(|it| (&*it.app, &it.processes)).collect();
     for ((id, release), formation) in &*catalog.formations {
         let Some(app) = app(id).filter(|app| app.release.as_ref() == Some(release)) else {
             continue;
         };
-        for (name, _) in formation.processes.iter().filter(|(_, count)| **count > 0) {
+        // A deployment lowers the counts of the current release.
+        let goal = goals.get(&**id);
+        let is_wanted = |(name, count): &(&String, &u32)| {
+            **count > 0 || goal.is_some_and(|it| it.get(*name) > Some(&0))
+        };
+        for (name, _) in formation.processes.iter().filter(is_wanted) {
             let jobs = jobs.get(&(id, name)).map_or(&[][..], Vec::as_slice);
             let alert = down(&app.name, name, jobs);
             found.is_platform_down |= alert.is_some() && app.is_critical();
             found.add(Some(app), alert);
         }
     }
-    for (id, deployment) in last_ended(catalog.deployments.values().map(|it| &it.deployment)) {
+    for (id, deployment) in last_ended(deployments) {
         if let Some((app, why)) = app(id).zip(failure(deployment)) {
             let release = catalog.releases.get(&deployment.new_release);
             let release = release.map_or_else(|| "a release".to_owned(), |it| it.name());

@@ -47,7 +47,7 @@ pub struct Resource {
     /// The variables with which apps find it; passwords are [sealed](crate::secret).
     #[serde(deserialize_with = "nullable")]
     pub env: Env,
-    /// How often its password was changed.
+    /// The number of its last password. Each rotation raises it, and so may the restore of a cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rotations: Option<u32>,
     /// Its variables before the last changes of the password. Earlier releases have them.

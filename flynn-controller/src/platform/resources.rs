@@ -414,7 +414,7 @@ impl Platform {
         if resource.apps.len() > 1 && self.store.leads_to(&app, &resource, &all).await? {
             return Err(Error::Conflict {
                 why: format!(
-                    "a variable of {} still leads to {}, which its other apps could then delete: unset the variables that have its URL or password, and repeat this",
+                    "a variable of {} still leads to {}, which its other apps could then delete: unset the variables that have its URL or password, stop the jobs of earlier releases, and repeat this",
                     app.name, resource.name
                 ),
             });
@@ -508,7 +508,7 @@ impl Platform {
             let name = &resource.name;
             return Err(Error::Conflict {
                 why: format!(
-                    "an app still uses {name}; remove it from all its apps first, with `flynn -a APP resource remove {name}`. After a rollback to it, type `flynn -a APP resource restore {name}` before that. Also unset your own variables that have its URL or password"
+                    "an app still uses {name}; remove it from all its apps first, with `flynn -a APP resource remove {name}`. After a rollback to it, type `flynn -a APP resource restore {name}` before that. Also unset your own variables that have its URL or password, and stop the jobs of earlier releases"
                 ),
             });
         }
@@ -588,7 +588,7 @@ impl Platform {
         Ok(())
     }
 
-    /// Gives an app back the removed databases that its current release leads to, so that they are kept as long as the deleted app.
+    /// Gives an app back the removed databases that its releases lead to, so that they are kept as long as the deleted app.
     pub(super) async fn take_back_resources(&self, app: &App) -> Result<()> {
         let all = self.store.resources().await?;
         // Also after their week: `purge_resources` would have given them back a little later.

@@ -136,7 +136,12 @@ impl Store {
     }
 
     /// A critical app must not be scaled to nothing while nothing else of it runs.
-    async fn guard_critical(&self, app: &App, release: &Release, next: &Formation) -> Result<()> {
+    pub(super) async fn guard_critical(
+        &self,
+        app: &App,
+        release: &Release,
+        next: &Formation,
+    ) -> Result<()> {
         if !app.is_critical() || next.is_active() {
             return Ok(());
         }

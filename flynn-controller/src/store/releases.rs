@@ -9,7 +9,8 @@ use super::{Store, Stored, Txn, apps::app_key, key};
 use crate::{
     Error, Result,
     model::{
-        AppRelease, Artifact, EventKind, Release, ReleaseDeletion, ReleaseDeletionEvent, Time,
+        AppRelease, Artifact, EventKind, Formation, Release, ReleaseDeletion, ReleaseDeletionEvent,
+        Time,
     },
     reconcile::services,
 };
@@ -192,6 +193,8 @@ impl Store {
             }
             let mut txn = Txn::default();
             self.expect_not_deploying(&mut txn, &stored.value, &target.value.id)
+                .await?;
+            self.guard_critical(&stored.value, &target.value, &Formation::default())
                 .await?;
             let deletion = ReleaseDeletionEvent {
                 release_deletion: Some(ReleaseDeletion {

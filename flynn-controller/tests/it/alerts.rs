@@ -247,6 +247,22 @@ async fn each_kind_of_receiver_gets_the_test_and_no_secret_is_shown() {
 }
 
 #[tokio::test]
+async fn an_app_is_down_also_when_a_deployment_has_stopped_its_last_job() {
+    let mut it = Alerting::start().await;
+    let _controller = it.controller();
+    let blog = it.platform.create_app(App::named("blog")).await.unwrap();
+    let add = format!("-a blog alert add http://{}/blog", it.at("http"));
+    it.user.says(&add).await;
+    let strategy = "-a blog deployment strategy one-down-one-up";
+    it.user.says(strategy).await;
+    it.run(&blog, "sleep").await;
+    let hanging = it.platform.create_release(release_of(&blog, "hang")).await;
+    let hanging = hanging.unwrap().id;
+    it.platform.deploy("blog", &hanging).await.unwrap();
+    assert_eq!(it.news("/blog").await, "app_down blog false");
+}
+
+#[tokio::test]
 async fn a_problem_is_told_once_though_the_receiver_is_away_and_the_leader_changes() {
     let mut it = Alerting::start().await;
     let first = it.controller();

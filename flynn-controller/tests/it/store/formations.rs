@@ -138,6 +138,8 @@ async fn a_critical_app_is_not_scaled_to_nothing() {
     ] {
         assert!(matches!(refused, Err(Error::Invalid { .. })), "{refused:?}");
     }
+    store.set_release(&app.id, &new.id).await.unwrap();
+    store.delete_release(&app.id, &old.id).await.unwrap_err();
     store.scale(to(&new, &[("web", 1)])).await.unwrap();
     store.scale(to(&old, &[("web", 0)])).await.unwrap();
     store.delete_formation(&app.id, &old.id).await.unwrap();

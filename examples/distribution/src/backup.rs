@@ -34,7 +34,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use flynn_appliance::Archive;
 use flynn_controller::model::{App, Artifact, Provider, Release, Resource, Time, Volume};
 use flynn_discovery::{
-    backend::{Key, Op, Prefix, Revision, WatchEvent},
+    backend::{Key, Op, Prefix, Revision, WatchEvent, list_all},
     cli::{
         output::{Format, note},
         program,
@@ -47,7 +47,10 @@ use flynn_host::{
     operator::{Operator, run::OWNER},
 };
 use flynn_receive::garbage::is_build_cache;
-use flynn_sched::{Bytes, ClusterState, Group, GroupKind, HostId, placement::HostState};
+use flynn_sched::{
+    Bytes, ClusterState, Group, GroupKind, HostId, placement::HostState,
+    remote::network::NetworkKey,
+};
 use futures::{StreamExt as _, TryStreamExt as _};
 use serde::{Serialize, de::DeserializeOwned};
 use tempfile::NamedTempFile;
@@ -237,6 +240,7 @@ async fn write<W: Write + Send>(
         version: VERSION,
         made_at: Some(Time::now()),
         down: running::down(&state, Time::now().as_millis()),
+        had_own_network: has_own_network(operator).await?,
     };
     let mut file = Writer::begin(to, passphrase, &head).await?;
     file.json("store.json", &store).await?;
@@ -634,6 +638,12 @@ fn passphrase(file: Option<&Path>, is_new: bool) -> Result<SecretString> {
     };
     ensure!(!passphrase.is_empty(), "the passphrase is empty");
     Ok(passphrase.into())
+}
+
+/// Does a host give jobs addresses of their own?
+async fn has_own_network(operator: &Operator) -> Result<bool> {
+    let subnets = NetworkKey::subnets();
+    Ok(!list_all(&**operator.backend(), &subnets).await?.is_empty())
 }
 
 /// There while a restore goes on, or when it was interrupted.

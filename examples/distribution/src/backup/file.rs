@@ -41,6 +41,9 @@ pub(super) struct Head {
     /// The groups whose jobs were down or crashing when the backup was made.
     #[serde(default)]
     pub(super) down: BTreeSet<GroupId>,
+    /// Did jobs have addresses of their own?
+    #[serde(default)]
+    pub(super) had_own_network: bool,
 }
 
 /// The newest version of the format that is read, and the one that is written.
@@ -286,6 +289,7 @@ mod tests {
             version,
             made_at: None,
             down: BTreeSet::new(),
+            had_own_network: false,
         };
         let writer = Writer::begin(Vec::new(), "secret".into(), &head);
         let mut writer = writer.await.unwrap();

@@ -42,9 +42,10 @@ use tokio::{
 };
 
 use super::{
-    APPS, BLOBS, BROKEN, IMAGES, PROBLEMS, RELEASES, RESTORING, Store, Summary, client, databases,
-    deployed_blobs,
+    APPS, BLOBS, BROKEN, IMAGES, PROBLEMS, RELEASES, RESOURCES, RESTORING, Store, Summary, client,
+    databases, deployed_blobs,
     file::{Item, Reader, content_of},
+    has_own_network,
     keys::{Class, class},
     passphrase, path_of, running, values,
     volume_hosts::place_volumes,
@@ -100,6 +101,11 @@ pub async fn restore(
     if let Some(made_at) = head.made_at {
         let made_at = Time::from_millis(made_at.as_millis() / 1000 * 1000);
         note(&format!("The backup was made at {made_at}."));
+    }
+    if head.had_own_network && !has_own_network(operator).await? {
+        note(
+            "The old cell had `--network own`, and this one does not: apps are not kept apart here, and images with a fixed port may not start. To change that, set these servers up anew with that option.",
+        );
     }
     let mut platform = Bootstrap::start(
         crate::bootstrap::platform(operator),
@@ -247,6 +253,7 @@ fn in_turn(store: Store, apps: &[App]) -> (Store, Store) {
     let (mut first, mut last): (Store, Store) = parts
         .map(|ops| ops.into_iter().partition(|op| !starts(op)))
         .unzip();
+    first.iter_mut().flatten().for_each(skip_rotations);
     // Crons start jobs too, so an app with crons is written twice.
     for op in first.iter_mut().flatten() {
         if let Op::Put { key, value, .. } = op
@@ -259,10 +266,21 @@ fn in_turn(store: Store, apps: &[App]) -> (Store, Store) {
             *value = Value::Object(app).to_string().into();
         }
     }
-    // A deployment goes on as soon as it is written, and must find the formations of both its releases.
-    let is_deployment = |op: &Op| op.key().as_str().starts_with("controller/state/deploy");
-    last.sort_by_key(|ops| ops.iter().any(is_deployment));
     (first, last)
+}
+
+/// Raises a database's number of rotations to the minutes since 1970. Passwords are derived from that number, so the next rotation
+/// would otherwise repeat one from after the backup, which may have leaked.
+fn skip_rotations(op: &mut Op) {
+    if let Op::Put { key, value, .. } = op
+        && key.as_str().starts_with(RESOURCES)
+        && let Ok(Value::Object(mut resource)) = serde_json::from_slice(value)
+    {
+        let number = resource.get("rotations").and_then(Value::as_u64);
+        let number = number.max(Some(Time::now().as_millis() / 60_000));
+        resource.insert("rotations".to_owned(), number.into());
+        *value = Value::Object(resource).to_string().into();
+    }
 }
 
 /// The backups of databases that interrupted restores wrote. Servers would begin from them, if they are newer than the file's.
@@ -589,6 +607,17 @@ mod tests {
         let parts = split(sizes.enumerate().map(put).collect(), &Limits::LEAST);
         let lengths: Vec<_> = parts.iter().map(Vec::len).collect();
         assert_eq!(lengths, [2, 2, 128, 73]);
+    }
+
+    #[test]
+    fn a_rotation_after_a_restore_repeats_no_password() {
+        let key = Key::parse(format!("{RESOURCES}shop")).unwrap();
+        let (first, _) = in_turn(vec![vec![Op::put(key, r#"{"rotations":1}"#)]], &[]);
+        let Op::Put { value, .. } = &first[0][0] else {
+            panic!("{first:?}");
+        };
+        let resource: Value = serde_json::from_slice(value).unwrap();
+        assert!(resource["rotations"].as_u64() > Some(1_000_000));
     }
 
     #[test]

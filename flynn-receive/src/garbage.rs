@@ -172,6 +172,10 @@ pub async fn collect(
     for digest in registry::parts_of(blobs, images).await? {
         needed.insert(registry::part(digest)?.to_string());
     }
+    // A controller that knows no app has probably lost its data.
+    if needed.is_empty() {
+        return Ok(0);
+    }
     let mut deleted = 0;
     for blob in &old {
         let name = blob.name.as_str();

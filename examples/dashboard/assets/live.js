@@ -78,7 +78,10 @@ document.addEventListener('visibilitychange', refresh);
 function ask(question) {
   const dialog = document.getElementById('question');
   // One answer must not count for two questions.
-  if (dialog.open) return new Promise((resolve) => dialog.addEventListener('close', () => setTimeout(() => resolve(ask(question))), { once: true }));
+  if (dialog.open) {
+    tell('An action was not carried out, because another question was open. Repeat it.');
+    return Promise.resolve(false);
+  }
   document.getElementById('question-text').textContent = question;
   dialog.returnValue = '';
   dialog.showModal();

@@ -132,8 +132,7 @@ pub(crate) fn judge(facts: &Facts, now: Time) -> Findings {
             .or_default()
             .push(job);
     }
-    let deployments = catalog.deployments.values().map(|it| &it.deployment);
-    let open = deployments.clone().filter(|it| !it.status.is_final());
+    let open = catalog.open_deployments().map(|it| &it.deployment);
     let goals: BTreeMap<_, _> = open.map(|it| (&*it.app, &it.processes)).collect();
     for ((id, release), formation) in &*catalog.formations {
         let Some(app) = app(id).filter(|app| app.release.as_ref() == Some(release)) else {
@@ -151,7 +150,7 @@ pub(crate) fn judge(facts: &Facts, now: Time) -> Findings {
             found.add(Some(app), alert);
         }
     }
-    for (id, deployment) in last_ended(deployments) {
+    for (id, deployment) in last_ended(catalog.deployments.values().map(|it| &it.deployment)) {
         if let Some((app, why)) = app(id).zip(failure(deployment)) {
             let release = catalog.releases.get(&deployment.new_release);
             let release = release.map_or_else(|| "a release".to_owned(), |it| it.name());

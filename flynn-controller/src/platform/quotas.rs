@@ -405,7 +405,7 @@ impl Platform {
     }
 }
 
-/// A quota counts the memory that jobs may use, not what they request: a host that runs out of memory kills jobs of any team.
+/// A quota counts the memory that jobs may use, though they request less: a host that runs out of memory kills jobs of any team.
 pub(super) fn for_quota(jobs: u64, spec: &JobSpec) -> TeamUsage {
     if spec.metadata.contains_key(NewJob::BUILD_META) {
         return build_usage(spec);

@@ -105,13 +105,21 @@ impl Store {
         let Some(request) = &self.request else {
             return Ok(None);
         };
+        let (common, is_recorded) = {
+            let request = request.lock();
+            (request.common.clone(), request.is_recorded)
+        };
+        // It would say nothing new. With a commit for each release, one request could push a team's records out.
+        if changes.is_empty() && is_recorded && !common.is_refused {
+            return Ok(None);
+        }
         let now = Time::now();
         let mut record = AuditRecord {
             id: format!("{}-{:08x}", id_at(now), rand::random::<u32>()),
             time: Some(now),
             who: self.caller.to_string(),
             changes: changes.iter().take(MAX_CHANGES).cloned().collect(),
-            ..request.lock().common.clone()
+            ..common
         };
         if changes.len() > MAX_CHANGES {
             record.changes.push(Change {

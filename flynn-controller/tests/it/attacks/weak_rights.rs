@@ -1,12 +1,12 @@
 //! A weak role gets nothing by a detour.
 
-use flynn_controller::model::{App, Grant, NewExec, NewJob, Place, Role};
+use flynn_controller::model::{App, AuditQuery, Grant, NewExec, NewJob, Place, Role};
 use flynn_sched::JobId;
 
 use super::token;
 use crate::{
     rights::{People, Scene, person},
-    world::KEY,
+    world::{KEY, release_of},
 };
 
 #[tokio::test]
@@ -49,4 +49,22 @@ async fn only_who_may_start_a_build_s_job_runs_a_command_in_it() {
         let ran = client.exec("crimson-shop", id.as_str(), &shell).await;
         assert_eq!(ran.is_ok(), may, "{who}: {:?}", ran.err());
     }
+}
+
+#[tokio::test]
+async fn a_request_does_not_flood_the_audit_log_with_records_that_say_nothing() {
+    let people = People::new().await;
+    let scene = Scene::new(&people).await;
+    let client = scene.client(people.token("developer"));
+    let app = client.app("crimson-shop").await.unwrap();
+    for _ in 0..5 {
+        let mut release = release_of(&app, "ok");
+        release.env.insert("PLAIN".to_owned(), "1".to_owned());
+        client.create_release(&release).await.unwrap();
+    }
+    client.mark_secret(&app.id, "PLAIN").await.unwrap();
+    let records = scene.client(KEY).audit(&AuditQuery::default()).await;
+    let mut records = records.unwrap();
+    records.retain(|it| it.action.ends_with("/secrets/PLAIN"));
+    assert_eq!(records.len(), 1);
 }

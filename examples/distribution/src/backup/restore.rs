@@ -266,6 +266,22 @@ fn in_turn(store: Store, apps: &[App]) -> (Store, Store) {
             *value = Value::Object(app).to_string().into();
         }
     }
+    // The controller goes on with a deployment or a deletion as soon as it is written. It must find the keys that those change.
+    for kinds in [&["deploying", "deployments"][..], &["deletions"]] {
+        let is_late = |op: &mut Op| {
+            op.key()
+                .as_str()
+                .split('/')
+                .nth(2)
+                .is_some_and(|it| kinds.contains(&it))
+        };
+        let late = last
+            .iter_mut()
+            .map(|ops| ops.extract_if(.., is_late).collect());
+        let late: Store = late.collect();
+        last.extend(late);
+    }
+    last.retain(|ops| !ops.is_empty());
     (first, last)
 }
 
@@ -607,6 +623,27 @@ mod tests {
         let parts = split(sizes.enumerate().map(put).collect(), &Limits::LEAST);
         let lengths: Vec<_> = parts.iter().map(Vec::len).collect();
         assert_eq!(lengths, [2, 2, 128, 73]);
+    }
+
+    #[test]
+    fn a_deployment_is_restored_after_its_formations_and_before_its_apps_deletion() {
+        let key = |kind| Key::parse(format!("controller/state/{kind}/shop")).unwrap();
+        let put = |kind| Op::put(key(kind), "{}");
+        let store = vec![
+            vec![put("deployments"), put("deploying"), put("formations")],
+            vec![put("deletions")],
+            vec![put("scales")],
+        ];
+        let (_, last) = in_turn(store, &[]);
+        let written = last.iter().flatten().map(|it| it.key().clone());
+        let wanted = [
+            "formations",
+            "scales",
+            "deployments",
+            "deploying",
+            "deletions",
+        ];
+        assert_eq!(Vec::from_iter(written), wanted.map(key));
     }
 
     #[test]

@@ -275,7 +275,7 @@ fn name(key: &str) -> Result<String, Failure> {
     }
 }
 
-/// The password of a database after so many rotations. It is derived, so that a repeated request gets the same one.
+/// The password of a database with this number of rotations. It is derived, so that a repeated request gets the same one.
 fn password(secret: &Secret, name: &str, rotations: u32) -> String {
     derived(secret, &format!("password {rotations} of {name}"))
 }

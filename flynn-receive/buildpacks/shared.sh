@@ -147,7 +147,7 @@ serve_files() {
     fi
     # The file server takes the place of http-server and live-server.
     if [ -n "${NODE_HTTP_SERVER_PASSWORD-}" ] || grep -Eiqs '"start"[[:space:]]*:[[:space:]]*"([^"\]|\\.)*(--password|--htpasswd|_SERVER_PASSWORD)' package.json "$1/package.json"; then
-        fail "the start script of package.json, or NODE_HTTP_SERVER_PASSWORD, asks for a password, and the file server checks none: type \`flynn route update DOMAIN --basic-auth USER\` for each route, then remove the password. Or run that server, with the line \`web: npm start\` in a Procfile"
+        fail "the start script of package.json, or NODE_HTTP_SERVER_PASSWORD, asks for a password, and the file server checks none: type \`flynn route update DOMAIN --basic-auth USER\` for each route, then remove the password. Or run that server: put it among the \`dependencies\`, with the line \`web: npm start\` in a Procfile"
     fi
     guard=$(grep -rliEs --include=.htaccess '^[[:space:]]*Require[[:space:]]+([a-z]+-)?(user|group)' -- .htaccess "$1" | head -n 1)
     if [ -f Staticfile.auth ] || [ -f "$1/Staticfile.auth" ]; then guard=Staticfile.auth; fi

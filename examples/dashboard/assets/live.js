@@ -79,7 +79,7 @@ function ask(question) {
   const dialog = document.getElementById('question');
   // One answer must not count for two questions.
   if (dialog.open) {
-    tell('An action was not carried out, because another question was open. Repeat it.');
+    tell('An action was not carried out, because another question was open. Answer that, and repeat it.');
     return Promise.resolve(false);
   }
   document.getElementById('question-text').textContent = question;

@@ -34,7 +34,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use flynn_appliance::Archive;
 use flynn_controller::model::{App, Artifact, Provider, Release, Resource, Time, Volume};
 use flynn_discovery::{
-    backend::{Key, Op, Prefix, Revision, WatchEvent, list_all},
+    backend::{Key, Op, Prefix, Revision, WatchEvent},
     cli::{
         output::{Format, note},
         program,
@@ -47,10 +47,7 @@ use flynn_host::{
     operator::{Operator, run::OWNER},
 };
 use flynn_receive::garbage::is_build_cache;
-use flynn_sched::{
-    Bytes, ClusterState, Group, GroupKind, HostId, placement::HostState,
-    remote::network::NetworkKey,
-};
+use flynn_sched::{Bytes, ClusterState, Group, GroupKind, HostId, placement::HostState};
 use futures::{StreamExt as _, TryStreamExt as _};
 use serde::{Serialize, de::DeserializeOwned};
 use tempfile::NamedTempFile;
@@ -61,7 +58,7 @@ use self::{
     file::{Head, VERSION, Writer},
     keys::{Class, class},
 };
-use crate::blobs;
+use crate::{blobs, settings::Network};
 
 pub use self::restore::{RestoreOptions, restore};
 
@@ -135,7 +132,12 @@ impl fmt::Display for Summary {
 ///
 /// When a part of the platform cannot be read, or the file not be written. No file is left then.
 /// Also when data of an app are missing or old. The file is written then, but as `FILE.incomplete` if `FILE` exists.
-pub async fn backup(operator: &Operator, options: &BackupOptions, format: Format) -> Result<()> {
+pub async fn backup(
+    operator: &Operator,
+    network: Network,
+    options: &BackupOptions,
+    format: Format,
+) -> Result<()> {
     let path = &*options.file;
     let is_stdout = path == Path::new("-");
     ensure!(
@@ -158,7 +160,7 @@ pub async fn backup(operator: &Operator, options: &BackupOptions, format: Format
             // From here on, no program that we start can write into the backup.
             let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
             rustix::stdio::dup2_stdout(io::stderr())?;
-            let (stdout, summary) = write(operator, stdout, passphrase).await?;
+            let (stdout, summary) = write(operator, network, stdout, passphrase).await?;
             if stdout.metadata()?.is_file() {
                 stdout.sync_all().context("the output cannot be written")?;
             }
@@ -169,7 +171,7 @@ pub async fn backup(operator: &Operator, options: &BackupOptions, format: Format
         let dir = dir.unwrap_or_else(|| Path::new("."));
         let cannot = || format!("{} cannot be written", path.display());
         let unfinished = NamedTempFile::new_in(dir).with_context(cannot)?;
-        let (unfinished, summary) = write(operator, unfinished, passphrase).await?;
+        let (unfinished, summary) = write(operator, network, unfinished, passphrase).await?;
         unfinished.as_file().sync_all().with_context(cannot)?;
         let mut path = path.to_owned();
         // The file that is there may be the only complete backup.
@@ -202,6 +204,7 @@ pub async fn backup(operator: &Operator, options: &BackupOptions, format: Format
 
 async fn write<W: Write + Send>(
     operator: &Operator,
+    network: Network,
     to: W,
     passphrase: SecretString,
 ) -> Result<(W, Summary)> {
@@ -240,7 +243,7 @@ async fn write<W: Write + Send>(
         version: VERSION,
         made_at: Some(Time::now()),
         down: running::down(&state, Time::now().as_millis()),
-        had_own_network: has_own_network(operator).await?,
+        had_own_network: network != Network::Host,
     };
     let mut file = Writer::begin(to, passphrase, &head).await?;
     file.json("store.json", &store).await?;
@@ -638,12 +641,6 @@ fn passphrase(file: Option<&Path>, is_new: bool) -> Result<SecretString> {
     };
     ensure!(!passphrase.is_empty(), "the passphrase is empty");
     Ok(passphrase.into())
-}
-
-/// Does a host give jobs addresses of their own?
-async fn has_own_network(operator: &Operator) -> Result<bool> {
-    let subnets = NetworkKey::subnets();
-    Ok(!list_all(&**operator.backend(), &subnets).await?.is_empty())
 }
 
 /// There while a restore goes on, or when it was interrupted.

@@ -339,11 +339,12 @@ async fn operate(data_dir: &Path, format: Format, command: Command) -> Result<Ex
         }
         Command::Invite { name } => bootstrap::invite_admin(&with_daemon(data_dir)?, name).await?,
         Command::Backup(options) => {
-            backup::backup(&with_daemon(data_dir)?, &options, format).await?;
+            let network = Settings::load(data_dir)?.network;
+            backup::backup(&with_daemon(data_dir)?, network, &options, format).await?;
         }
         Command::Restore(options) => {
             let (operator, settings) = wait_for_daemon(data_dir).await?;
-            backup::restore(&operator, settings.addr, &options, format).await?;
+            backup::restore(&operator, &settings, &options, format).await?;
         }
         Command::Blobs(options) => {
             let cell = settings::read_certificate(data_dir)?.authority();

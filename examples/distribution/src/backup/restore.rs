@@ -45,7 +45,6 @@ use super::{
     APPS, BLOBS, BROKEN, IMAGES, PROBLEMS, RELEASES, RESOURCES, RESTORING, Store, Summary, client,
     databases, deployed_blobs,
     file::{Item, Reader, content_of},
-    has_own_network,
     keys::{Class, class},
     passphrase, path_of, running, values,
     volume_hosts::place_volumes,
@@ -53,6 +52,7 @@ use super::{
 use crate::{
     blobs,
     bootstrap::{configure_restored, three_hosts_vote},
+    settings::{Network, Settings},
 };
 
 /// What to restore.
@@ -74,7 +74,7 @@ pub struct RestoreOptions {
     without_volume: Vec<String>,
 }
 
-/// Makes the platform in a backup anew, on hosts that have none. `own` is this host's address.
+/// Makes the platform in a backup anew, on hosts that have none. `settings` are those of this host.
 ///
 /// # Errors
 ///
@@ -82,7 +82,7 @@ pub struct RestoreOptions {
 /// got; a restore can be repeated.
 pub async fn restore(
     operator: &Operator,
-    own: IpAddr,
+    settings: &Settings,
     options: &RestoreOptions,
     format: Format,
 ) -> Result<()> {
@@ -102,7 +102,7 @@ pub async fn restore(
         let made_at = Time::from_millis(made_at.as_millis() / 1000 * 1000);
         note(&format!("The backup was made at {made_at}."));
     }
-    if head.had_own_network && !has_own_network(operator).await? {
+    if head.had_own_network && settings.network == Network::Host {
         note(
             "The old cell had `--network own`, and this one does not: apps are not kept apart here, and images with a fixed port may not start. To change that, set these servers up anew with that option.",
         );
@@ -114,6 +114,7 @@ pub async fn restore(
         options.min_hosts,
         Duration::from_secs(options.timeout),
     );
+    let own = settings.addr;
     let restored = restore_all(operator, own, &mut platform, file, &head.down, options).await;
     platform.finish().await;
     let mut summary = restored?;

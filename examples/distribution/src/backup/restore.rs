@@ -267,7 +267,12 @@ fn in_turn(store: Store, apps: &[App]) -> (Store, Store) {
             *value = Value::Object(app).to_string().into();
         }
     }
-    // The controller goes on with a deployment or a deletion as soon as it is written. It must find the keys that those change.
+    (workflows_last(first), workflows_last(last))
+}
+
+/// Moves deployments to the end, and deletions behind them. The controller goes on with each as soon as it is written, and must
+/// find the keys that it changes.
+fn workflows_last(mut store: Store) -> Store {
     for kinds in [&["deploying", "deployments"][..], &["deletions"]] {
         let is_late = |op: &mut Op| {
             op.key()
@@ -276,14 +281,14 @@ fn in_turn(store: Store, apps: &[App]) -> (Store, Store) {
                 .nth(2)
                 .is_some_and(|it| kinds.contains(&it))
         };
-        let late = last
+        let late = store
             .iter_mut()
             .map(|ops| ops.extract_if(.., is_late).collect());
         let late: Store = late.collect();
-        last.extend(late);
+        store.extend(late);
     }
-    last.retain(|ops| !ops.is_empty());
-    (first, last)
+    store.retain(|ops| !ops.is_empty());
+    store
 }
 
 /// Raises a database's number of rotations to the minutes since 1970. Passwords are derived from that number, so the next rotation

@@ -28,16 +28,14 @@ const MAX_COMMAND_BYTES: usize = 4096;
 pub(super) struct Request {
     /// The part that all its records have in common.
     common: AuditRecord,
-    is_recorded: bool,
+    /// How many records it has written.
+    records: usize,
 }
 
 impl Store {
     /// The same store for one request: each change writes a record like `common`.
     pub(crate) fn audited(&self, common: AuditRecord) -> Self {
-        let request = Request {
-            common,
-            is_recorded: false,
-        };
+        let request = Request { common, records: 0 };
         Self {
             request: Some(Arc::new(Mutex::new(request))),
             ..self.clone()
@@ -87,12 +85,18 @@ impl Store {
         Ok(())
     }
 
+    /// How many records the request has written.
+    #[cfg(feature = "http")]
+    pub(crate) fn audit_count(&self) -> usize {
+        self.request.as_ref().map_or(0, |it| it.lock().records)
+    }
+
     /// Records a request that has written no record, or was refused.
     pub(crate) async fn audit_end(&self, is_refused: bool) -> Result<()> {
         let is_missing = self.request.as_ref().is_some_and(|request| {
             let mut request = request.lock();
             request.common.is_refused = is_refused;
-            is_refused || !request.is_recorded
+            is_refused || request.records == 0
         });
         if is_missing {
             self.commit(&Txn::default()).await?;
@@ -107,7 +111,7 @@ impl Store {
         };
         let (common, is_recorded) = {
             let request = request.lock();
-            (request.common.clone(), request.is_recorded)
+            (request.common.clone(), request.records > 0)
         };
         // It would say nothing new. With a commit for each release, one request could push a team's records out.
         if changes.is_empty() && is_recorded && !common.is_refused {
@@ -134,7 +138,7 @@ impl Store {
     /// Puts a record that was committed into the controller's log, where drains find it.
     pub(super) fn audit_written(&self, record: &AuditRecord) {
         if let Some(request) = &self.request {
-            request.lock().is_recorded = true;
+            request.lock().records += 1;
         }
         let json = serde_json::to_string(record).expect("the model is JSON");
         tracing::info!("audit {json}");

@@ -98,6 +98,10 @@ pub(super) async fn authenticate(
     let key = ApiKey(key.map(|key| (key, Arc::clone(&server.authenticator))));
     request.extensions_mut().insert(key.clone());
     let response = next.run(request).await;
+    // One request can write many records, such as a deployment that makes volumes.
+    for _ in 1..platform.store().audit_count() {
+        server.changes.take(account_of(&caller), MAX_CHANGES);
+    }
     let status = response.status();
     let is_refused = status == StatusCode::FORBIDDEN
         && is_change
@@ -162,12 +166,6 @@ async fn count_change(
     request: Request,
 ) -> Result<Request, Failure> {
     let name = caller.name();
-    // A token that only reads has a count of its own, or its holder could keep the account from changing anything.
-    let only_reads = caller
-        .rights()
-        .scope
-        .as_ref()
-        .is_some_and(|it| it.role == Role::Viewer);
     let is_free = is_for_revocation(&request);
     let (head, body) = request.into_parts();
     let reading = read_body(body, MAX_JSON_BYTES);
@@ -178,13 +176,23 @@ async fn count_change(
     }
     let body = reading.await?;
     let changes = 1 + body.len() / BYTES_OF_A_CHANGE;
-    if !(0..changes).all(|_| server.changes.take((name, only_reads), MAX_CHANGES)) {
+    if !(0..changes).all(|_| server.changes.take(account_of(caller), MAX_CHANGES)) {
         return Err(too_many(format!(
             "{name} has asked for {MAX_CHANGES} changes within a day, counting one more for each {} KiB: try again tomorrow",
             BYTES_OF_A_CHANGE >> 10
         )));
     }
     Ok(Request::from_parts(head, body.into()))
+}
+
+/// Whose changes of the day a caller uses. A token that only reads has a count of its own, or its holder could keep the account
+/// from changing anything.
+fn account_of(caller: &Caller) -> (&str, bool) {
+    let scope = caller.rights().scope.as_ref();
+    (
+        caller.name(),
+        scope.is_some_and(|it| it.role == Role::Viewer),
+    )
 }
 
 async fn caller(

@@ -1,7 +1,10 @@
 //! A weak role gets nothing by a detour.
 
-use flynn_controller::model::{App, AuditQuery, Grant, NewExec, NewJob, Place, Role};
+use flynn_controller::model::{
+    App, AuditQuery, Grant, NewDeployment, NewExec, NewJob, Place, Role,
+};
 use flynn_sched::JobId;
+use serde_json::json;
 
 use super::token;
 use crate::{
@@ -67,4 +70,31 @@ async fn a_request_does_not_flood_the_audit_log_with_records_that_say_nothing() 
     let mut records = records.unwrap();
     records.retain(|it| it.action.ends_with("/secrets/PLAIN"));
     assert_eq!(records.len(), 1);
+}
+
+#[tokio::test]
+async fn each_audit_record_counts_as_a_change_of_the_day() {
+    let people = People::new().await;
+    let scene = Scene::new(&people).await;
+    let (key, name) = (people.token("cluster admin"), "many-volumes");
+    let client = scene.client(key);
+    let app = client.create_app(&App::named(name)).await.unwrap();
+    let mut release = release_of(&app, "ok");
+    let volume = |number| serde_json::from_value(json!({ "path": format!("/v{number}") }));
+    let web = release.processes.get_mut("web").unwrap();
+    web.volumes = (0..40).map(|it| volume(it).unwrap()).collect();
+    let release = client.create_release(&release).await.unwrap();
+    // Each counts as 249 changes, so fewer than 40 are left.
+    let large = format!("POST /apps {}", " ".repeat(248 << 12));
+    for _ in 0..40 {
+        scene.send(key, &large).await;
+    }
+
+    let new = NewDeployment {
+        processes: [("web".to_owned(), 1)].into(),
+        ..NewDeployment::of(&release.id)
+    };
+    client.create_deployment(name, &new).await.unwrap();
+    let refused = client.create_app(&App::named("more")).await.unwrap_err();
+    assert!(refused.to_string().contains("within a day"), "{refused}");
 }

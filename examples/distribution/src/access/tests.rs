@@ -375,13 +375,13 @@ async fn a_part_of_the_platform_ends_only_its_own_leases() {
         assert_eq!(of_server, is_operator || role == Identity::HOST, "{role}");
     }
 
-    // During an upgrade, some servers name only the host.
+    // A record without a role names no holder.
     let lease = store.grant(Duration::from_secs(60)).await.unwrap().id;
     let key = Key::parse(format!("leases/{lease}")).unwrap();
     let named = vec![Op::put(key, r#"{"host":"host1"}"#)];
     store.commit(vec![], named).await.unwrap();
     let [own, other] = ["host1", "host2"].map(|host| seen_by("controller", host));
-    own.keep_alive(lease).await.unwrap();
+    own.keep_alive(lease).await.unwrap_err();
     other.keep_alive(lease).await.unwrap_err();
 }
 

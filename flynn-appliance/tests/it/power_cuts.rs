@@ -60,9 +60,9 @@ async fn keeps_its_first_write<D: Datastore>(kind: Kind, open: impl Fn(&Path) ->
     server.stop(Stop::AtOnce).await.unwrap();
     drop(server);
     // The server's children may take a moment to end.
-    disk.run(
-        "timeout 60 sh -c 'until umount -q disk; do sleep 0.1; done'; mount -o loop image disk",
-    );
+    disk.run("timeout 60 sh -c 'until umount -q disk; do sleep 0.1; done'");
+    // A copy: another test's mount namespace may still hold the image, whose filesystem would then stay shut down.
+    disk.run("cp --sparse=always image after; mount -o loop after disk");
 
     let server = open(&home);
     server.lead(&Writes::Alone).await.unwrap();

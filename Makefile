@@ -41,7 +41,9 @@ CACHE ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/flynn
 CARGO_TARGET_DIR ?= $(CURDIR)/target
 export CARGO_TARGET_DIR
 # Links the RocksDB that .ci/rocksdb compiled once, unless the caller brought one.
-ROCKSDB = export ROCKSDB_LIB_DIR="$${ROCKSDB_LIB_DIR:-$$(.ci/rocksdb '$(CACHE)/rocksdb')}" ROCKSDB_STATIC=1
+ROCKSDB = export ROCKSDB_LIB_DIR="$${ROCKSDB_LIB_DIR:-$$(.ci/rocksdb '$(CACHE)/rocksdb' $(PROFILE))}" ROCKSDB_STATIC=1
+PROFILE = dev
+build package sim bench: PROFILE = release
 # The platform, its dashboard, the command flynn, flynn-chaos, sdutil, the jobs' shim and flynn-discoverd.
 BUILD = cargo build --locked -p flynn-distribution -p flynn-dashboard -p flynn-chaos -p flynn-controller -p flynn-sdutil -p flynn-host -p flynn-discovery --features flynn-controller/cli,flynn-host/docker,flynn-discovery/discoverd
 TEST = cargo test --locked --workspace --all-features

@@ -128,7 +128,7 @@ impl fmt::Display for Grant {
 pub struct Rights {
     /// The name of the account or of the API key.
     pub name: String,
-    /// The account's roles.
+    /// The account's roles, as far as they reach into the scope.
     pub grants: Vec<Grant>,
     /// The [scope](Token::scope) of the caller's token.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -18,6 +18,10 @@ impl Platform {
         for grant in rights.grants.iter_mut().chain(&mut rights.scope) {
             grant.place = self.current_place(&grant.place).await?;
         }
+        if let Some(scope) = &rights.scope {
+            let meets = |place: &Place| place.contains(&scope.place) || scope.place.contains(place);
+            rights.grants.retain(|it| meets(&it.place));
+        }
         Ok(rights)
     }
 

@@ -28,6 +28,25 @@ async fn a_token_that_only_reads_does_not_use_up_the_changes_of_its_account() {
 }
 
 #[tokio::test]
+async fn a_token_learns_no_place_outside_its_scope() {
+    let scene = Scene::new(&People::new().await).await;
+    let admin = scene.client(KEY);
+    let grant = |place| Grant {
+        role: Role::Developer,
+        place,
+    };
+    let shop = Place::from(&admin.app("crimson-shop").await.unwrap());
+    let secret = Place::from(&admin.create_app(&App::named("secret")).await.unwrap());
+    let login = person(&admin, "ann", Role::Developer, shop.clone()).await;
+    admin.grant("ann", &grant(secret)).await.unwrap();
+    let ann = scene.client(&login);
+    let of_ci = token(&ann, "ann", Some(grant(shop.clone())), None).await;
+    assert_eq!(ann.rights().await.unwrap().grants.len(), 2);
+    let rights = scene.client(&of_ci).rights().await.unwrap();
+    assert_eq!(rights.grants, [grant(shop)]);
+}
+
+#[tokio::test]
 async fn only_who_may_start_a_build_s_job_runs_a_command_in_it() {
     let people = People::new().await;
     let scene = Scene::new(&people).await;

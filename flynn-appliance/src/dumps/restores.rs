@@ -414,9 +414,13 @@ async fn attempt(
 }
 
 async fn check_leads(server: &impl Dump, primary: &str) -> Result<()> {
-    match in_time(DEADLINE, server.leads(primary)).await? {
-        true => Ok(()),
-        false => Err(super::no_longer_leads()),
+    match in_time(DEADLINE, server.leads(primary)).await {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(super::no_longer_leads()),
+        Err(error) => Err(Error::backup(format!(
+            "the primary does not answer ({}): try again",
+            one_line(&error)
+        ))),
     }
 }
 

@@ -268,16 +268,25 @@ fn an_app_gets_a_mongodb_where_the_operator_has_named_one(cluster: &Cluster) -> 
     says(&dump()?, &["buy milk"])?;
     let saved = cluster.dir().join("saved.dump");
     fs::rename(&file, &saved)?;
-    on_notes(&["mongodb", "restore", "--at", &before])?;
+    // A starved primary loses its lease, and stops. The restore then says to try again.
+    eventually("a primary for the restore", || {
+        match on_notes(&["mongodb", "restore", "--at", &before]) {
+            Err(error) if format!("{error:#}").contains(": try again") => Err(error),
+            ended => Ok(ended),
+        }
+    })??;
     ensure!(!dump()?.contains("buy milk"), "the later write is there");
 
     on_notes(&["resource", "rotate", "mongodb"])?;
+    let log = || cluster.flynn(&["-a", "mongodb", "log"]).unwrap_or_default();
     eventually("three servers for a fail-over", || {
         on_notes(&["resource", "failover", "mongodb"])
-    })?;
+    })
+    .with_context(log)?;
     eventually("the new primary to take writes", || {
         on_notes(&["mongodb", "restore", "-f", &saved.to_string_lossy()])
-    })?;
+    })
+    .with_context(log)?;
     says(&dump()?, &["buy milk"])
 }
 

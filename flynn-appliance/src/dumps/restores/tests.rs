@@ -178,8 +178,11 @@ impl Dump for Fake {
         self.run_tool("load")
     }
 
-    async fn leads(&self, _: &str) -> Result<bool> {
-        Ok(true)
+    async fn leads(&self, addr: &str) -> Result<bool> {
+        match addr {
+            "stopped" => Err(Error::server(addr, "be reached", "connection refused")),
+            _ => Ok(true),
+        }
     }
 
     async fn send(&self, _: &str, _: &str) -> Result<()> {
@@ -305,6 +308,16 @@ async fn a_record_that_comes_back_after_the_end_of_its_restore_restores_nothing(
     let second = "1970-01-01T00:00:04Z";
     let restored = server.restore_at("primary", "shop", second).await.unwrap();
     assert!(!restored.undo.starts_with("1970"), "{restored:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restore_whose_primary_has_stopped_changes_nothing_and_says_to_try_again() {
+    let (server, _dir, _alone) = fake().await;
+    let refused = server.restore_at("stopped", "shop", FIRST).await;
+    let why = refused.unwrap_err().to_string();
+    assert!(why.ends_with("connection refused): try again"), "{why}");
+    assert_eq!(server.sends.load(Ordering::Relaxed), 0);
+    assert!(!server.archive.has(&name_of("shop")).await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]

@@ -10,6 +10,7 @@ use futures::{
     StreamExt,
     stream::{self, BoxStream, FuturesUnordered},
 };
+use http::Method;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch},
     time::{Instant, timeout},
@@ -41,7 +42,8 @@ use crate::{
 ///
 /// A server that is cut off from the majority keeps its watches open and has no news for them. So a backend with open
 /// watches reads from the store every five seconds, if it has several servers or was redirected, and its watches move
-/// to the server that answers. While no server answers, they stay where they are.
+/// to the server that answers. They move at once to a server that renews a lease. While no server answers, they stay
+/// where they are.
 #[derive(Debug)]
 pub struct RemoteBackend {
     store: Arc<Store>,
@@ -60,7 +62,7 @@ struct Store {
     waiting: Mutex<Vec<Waiting>>,
     /// When a watch last began a probe: one probe serves all watches.
     probed_at: Mutex<Option<Instant>>,
-    /// The server that answered the last successful probe.
+    /// The server that last showed that it has a majority: it answered a probe, or renewed a lease.
     answering: watch::Sender<String>,
 }
 
@@ -162,7 +164,7 @@ impl Store {
         self.client.get(path).await.map_err(read_error)
     }
 
-    /// Resolves when another server than `server` answers a probe, for which it needs a majority.
+    /// Resolves when another server than `server` answers a probe or renews a lease, for which it needs a majority.
     async fn another_answers(self: Arc<Self>, server: String, prefix: Prefix) {
         // The only server, which has not redirected.
         if server == self.client.endpoints() {
@@ -174,7 +176,7 @@ impl Store {
             loop {
                 tokio::time::sleep(PROBE_INTERVAL).await;
                 if self.claim_probe()
-                    && let Ok(answering) = self.client.who_answers(&path).await
+                    && let Ok(answering) = self.client.who_answers(Method::GET, &path).await
                 {
                     self.answering.send_replace(answering);
                 }
@@ -203,6 +205,12 @@ impl Store {
         }
         is_due
     }
+}
+
+/// Returns the server that has renewed the lease at `path`.
+async fn renew(client: &Client, path: &str) -> Result<String> {
+    let server = client.who_answers(Method::POST, path).await;
+    server.map_err(read_error)
 }
 
 /// Takes the commits for one request, and drops those whose callers have gone.
@@ -281,11 +289,11 @@ impl Backend for RemoteBackend {
             tokio::time::sleep(NEXT_RENEWAL).await;
             let asked = client.others().zip(0..).map(|(other, turn)| async move {
                 tokio::time::sleep(NEXT_RENEWAL * turn).await;
-                (other.post(path, &()).await.map_err(read_error), other)
+                (renew(&other, path).await, other)
             });
             let mut answers: FuturesUnordered<_> = asked.collect();
             while let Some((answer, other)) = answers.next().await {
-                if matches!(answer, Ok(()) | Err(Error::LeaseLost { .. })) {
+                if matches!(answer, Ok(_) | Err(Error::LeaseLost { .. })) {
                     // Callers that give up before a request fails would never leave the silent server.
                     client.prefer(&other);
                     return answer;
@@ -293,10 +301,15 @@ impl Backend for RemoteBackend {
             }
             std::future::pending().await
         };
-        tokio::select! {
-            renewed = client.post(path, &()) => renewed.map_err(read_error),
-            renewed = ask_others => renewed,
+        let server = tokio::select! {
+            renewed = renew(client, path) => renewed?,
+            renewed = ask_others => renewed?,
+        };
+        // The holder of a lease often waits for the end of another, and must not hear of it only at the next probe.
+        if *self.store.answering.borrow() != server {
+            self.store.answering.send_replace(server);
         }
+        Ok(())
     }
 
     async fn revoke(&self, lease: LeaseId) -> Result<()> {
@@ -346,6 +359,7 @@ struct Watch {
 impl Watch {
     async fn next(&mut self) -> Result<WatchEvent> {
         loop {
+            let asked_at = Instant::now();
             match self.next_line().await {
                 Ok(event) => {
                     self.backoff.reset();
@@ -353,7 +367,10 @@ impl Watch {
                     return Ok(event);
                 }
                 Err(error) => {
-                    self.lines = None;
+                    // A quiet watch has no event that shows that its connection was good.
+                    if self.lines.take().is_some() && asked_at.elapsed() > LONGEST_WAIT {
+                        self.backoff.reset();
+                    }
                     match read_error(error) {
                         // A server that shuts down is not the end of the store.
                         error @ (Error::Unavailable { .. }

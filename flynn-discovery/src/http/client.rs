@@ -317,12 +317,14 @@ impl Client {
         }
     }
 
-    /// The endpoint that answers a `GET` without an error.
-    pub(crate) async fn who_answers(&self, path: &str) -> Result<String, ClientError> {
+    /// The endpoint that answers a request without an error. The request has no body.
+    pub(crate) async fn who_answers(
+        &self,
+        method: Method,
+        path: &str,
+    ) -> Result<String, ClientError> {
         let (headers, payload) = (HeaderMap::new(), Payload::Whole(Bytes::new()));
-        let (response, target) = self
-            .exchange(&Method::GET, path, &headers, &payload)
-            .await?;
+        let (response, target) = self.exchange(&method, path, &headers, &payload).await?;
         // Read the body, so that the connection can be used again.
         self.collect(response, &target).await?;
         Ok(target.endpoint)

@@ -3,7 +3,12 @@
 use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use axum::{Router, http::Uri, response::Redirect, routing::get};
+use axum::{
+    Router,
+    http::Uri,
+    response::Redirect,
+    routing::{get, post},
+};
 use bytes::Bytes;
 use flynn_discovery::{
     Backend, Error,
@@ -283,6 +288,31 @@ async fn a_watch_stays_while_no_server_has_a_majority_and_then_moves_to_one_that
     skip_to_the_next_probe().await;
     // The second store has revisions of its own.
     assert_eq!(next().await, "reset a b");
+}
+
+#[tokio::test]
+async fn a_watch_moves_at_once_to_the_server_that_has_renewed_a_lease() {
+    let (stale, store) = (
+        Arc::new(MemoryBackend::new()),
+        Arc::new(MemoryBackend::new()),
+    );
+    // The first server keeps its watches open, and answers no renewal.
+    let cut_off = Router::new()
+        .route("/kv/leases/{id}", post(std::future::pending::<()>))
+        .fallback_service(Router::from(kv_router(stale)));
+    let servers = [TestServer::start(cut_off).await, serve(&store).await];
+    let urls = servers.iter().map(TestServer::url).collect();
+    let remote = RemoteBackend::new(urls, None).unwrap();
+    let mut watch = remote.watch(&Prefix::root());
+    within(watch.next()).await.unwrap().unwrap();
+
+    let ops = vec![Op::put(key("a"), "1")];
+    store.commit(vec![], ops).await.unwrap();
+    let lease = store.grant(Duration::from_secs(60)).await.unwrap().id;
+    within(remote.keep_alive(lease)).await.unwrap();
+    // The first probe comes five seconds after the watch is polled again.
+    let event = tokio::time::timeout(Duration::from_secs(4), watch.next()).await;
+    assert!(said(&event.unwrap().unwrap().unwrap()).ends_with('a'));
 }
 
 #[tokio::test]

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use super::{For, Object, Server};
 use crate::{
-    Result,
+    Result, Store,
     auth::{Authenticator, Caller},
     http::{
         DASHBOARD_HEADER, ONLY_APP_HEADER, PUSHER_HEADER, Secret, WEBHOOK_HEADER,
@@ -97,11 +97,9 @@ pub(super) async fn authenticate(
     let key = presented_key(request.headers()).filter(|_| caller.token().is_none());
     let key = ApiKey(key.map(|key| (key, Arc::clone(&server.authenticator))));
     request.extensions_mut().insert(key.clone());
+    let records = FurtherRecords(&server, &caller, platform.store());
     let response = next.run(request).await;
-    // One request can write many records, such as a deployment that makes volumes.
-    for _ in 1..platform.store().audit_count() {
-        server.changes.take(account_of(&caller), MAX_CHANGES);
-    }
+    drop(records);
     let status = response.status();
     let is_refused = status == StatusCode::FORBIDDEN
         && is_change
@@ -122,6 +120,19 @@ pub(super) async fn authenticate(
         drop(open);
     };
     response.map(|body| Body::from_stream(body.into_data_stream().take_until(lost)))
+}
+
+/// Counts a request's audit records after the first as changes of the day. A deployment writes one for each volume that it makes.
+/// They are counted when this is dropped, since a client may hang up before the end.
+struct FurtherRecords<'r>(&'r Server, &'r Caller, &'r Store);
+
+impl Drop for FurtherRecords<'_> {
+    fn drop(&mut self) {
+        let Self(server, caller, store) = self;
+        for _ in 1..store.audit_count() {
+            server.changes.take(account_of(caller), MAX_CHANGES);
+        }
+    }
 }
 
 /// The API key of a request, with the authenticator that knows it. A request with a token has none.
@@ -178,7 +189,7 @@ async fn count_change(
     let changes = 1 + body.len() / BYTES_OF_A_CHANGE;
     if !(0..changes).all(|_| server.changes.take(account_of(caller), MAX_CHANGES)) {
         return Err(too_many(format!(
-            "{name} has asked for {MAX_CHANGES} changes within a day, counting one more for each {} KiB: try again tomorrow",
+            "{name} has asked for {MAX_CHANGES} changes within a day, counting one more for each {} KiB and each further audit record: try again tomorrow",
             BYTES_OF_A_CHANGE >> 10
         )));
     }

@@ -1,15 +1,24 @@
 //! A weak role gets nothing by a detour.
 
+use std::sync::Arc;
+
+use axum::{
+    middleware::{Next, from_fn},
+    response::IntoResponse as _,
+};
 use flynn_controller::model::{
     App, AuditQuery, Grant, NewDeployment, NewExec, NewJob, Place, Role,
 };
+use flynn_discovery::http::Failure;
 use flynn_sched::JobId;
 use serde_json::json;
 
 use super::token;
 use crate::{
+    faulty::{Fault, Faulty},
     rights::{People, Scene, person},
-    world::{KEY, release_of},
+    streams::FakeStreams,
+    world::{KEY, platform, release_of},
 };
 
 #[tokio::test]
@@ -92,9 +101,9 @@ async fn a_request_does_not_flood_the_audit_log_with_records_that_say_nothing() 
 }
 
 #[tokio::test]
-async fn each_audit_record_counts_as_a_change_of_the_day() {
+async fn each_audit_record_counts_as_a_change_of_the_day_also_if_the_client_hangs_up() {
     let people = People::new().await;
-    let scene = Scene::new(&people).await;
+    let mut scene = Scene::new(&people).await;
     let (key, name) = (people.token("cluster admin"), "many-volumes");
     let client = scene.client(key);
     let app = client.create_app(&App::named(name)).await.unwrap();
@@ -103,7 +112,25 @@ async fn each_audit_record_counts_as_a_change_of_the_day() {
     let web = release.processes.get_mut("web").unwrap();
     web.volumes = (0..40).map(|it| volume(it).unwrap()).collect();
     let release = client.create_release(&release).await.unwrap();
-    // Each counts as 249 changes, so fewer than 40 are left.
+
+    // A second controller, which drops a request at its 30th commit, as when the connection ends.
+    let mut store = Faulty::over(Arc::clone(&scene.world.backend));
+    store.planned = Some((30, Fault::DiesAfter));
+    let store = Arc::new(store);
+    let second = platform(&(Arc::clone(&store) as _), Arc::clone(&scene.world.cluster));
+    let second = second.with_streams(Arc::new(FakeStreams::new()));
+    let hang_up = from_fn(move |request, next: Next| {
+        let store = Arc::clone(&store);
+        async move {
+            tokio::select! {
+                response = next.run(request) => response,
+                () = store.death.notified() => Failure::validation("", "hung up").into_response(),
+            }
+        }
+    });
+    let url = scene.world.serve_wrapped(second, |api| api.layer(hang_up));
+    scene.url = url.await;
+    // Each counts as 249 changes, so 40 are left.
     let large = format!("POST /apps {}", " ".repeat(248 << 12));
     for _ in 0..40 {
         scene.send(key, &large).await;
@@ -113,7 +140,11 @@ async fn each_audit_record_counts_as_a_change_of_the_day() {
         processes: [("web".to_owned(), 1)].into(),
         ..NewDeployment::of(&release.id)
     };
-    client.create_deployment(name, &new).await.unwrap();
-    let refused = client.create_app(&App::named("more")).await.unwrap_err();
-    assert!(refused.to_string().contains("within a day"), "{refused}");
+    let client = scene.client(key);
+    let dropped = client.create_deployment(name, &new).await.unwrap_err();
+    assert!(dropped.to_string().contains("hung up"), "{dropped}");
+    // These 35 would fit, had the deployment counted as one.
+    let more = format!("POST /apps {}", " ".repeat(34 << 12));
+    let (_, refused) = scene.send(key, &more).await;
+    assert!(refused.contains("within a day"), "{refused}");
 }

@@ -40,7 +40,7 @@ SHELL := /bin/bash
 CACHE ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/flynn
 CARGO_TARGET_DIR ?= $(CURDIR)/target
 export CARGO_TARGET_DIR
-# Links the RocksDB that .ci/rocksdb compiled once, unless the caller brought one.
+# Links the RocksDB that .ci/rocksdb compiled for the profile, unless the caller brought one.
 ROCKSDB = export ROCKSDB_LIB_DIR="$${ROCKSDB_LIB_DIR:-$$(.ci/rocksdb '$(CACHE)/rocksdb' $(PROFILE))}" ROCKSDB_STATIC=1
 PROFILE = dev
 build package sim bench: PROFILE = release

@@ -271,7 +271,7 @@ fn an_app_gets_a_mongodb_where_the_operator_has_named_one(cluster: &Cluster) -> 
     // A starved primary loses its lease, and stops. The restore then says to try again.
     eventually("a primary for the restore", || {
         match on_notes(&["mongodb", "restore", "--at", &before]) {
-            Err(error) if format!("{error:#}").contains(": try again") => Err(error),
+            Err(error) if format!("{error:#}").contains("mongodb: the primary ") => Err(error),
             ended => Ok(ended),
         }
     })??;

@@ -1,11 +1,47 @@
 //! How many jobs a process type should have for its load: decided without clocks or sockets.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::model::Autoscale;
+use flynn_sched::JobUsage;
+
+use crate::model::{Autoscale, Job};
 
 /// Loads that differ from the target by no more than this share of it change nothing.
 const TOLERANCE: f64 = 0.1;
+
+/// The usage and the number of restarts that each job had in the last round.
+#[derive(Debug, Default)]
+pub(crate) struct Readings(BTreeMap<String, (JobUsage, Option<u32>)>);
+
+impl Readings {
+    /// Replaces each job's processor use by its mean since the last round. A host measures only a moment, in which a job that
+    /// works in bursts is either idle or fully busy.
+    ///
+    /// If one job has no mean, all jobs of its type keep their momentary figures: their means would include the work that a new
+    /// job has taken over since.
+    pub(crate) fn average(&mut self, jobs: &mut [Job]) {
+        let reading = |job: &Job| Some((job.id.clone(), (job.usage?, job.restarts)));
+        let earlier = std::mem::replace(&mut self.0, jobs.iter().filter_map(reading).collect());
+        let mean = |job: &Job| {
+            let (then, _) = earlier.get(&job.id).filter(|it| it.1 == job.restarts)?;
+            let now = job.usage?;
+            let used_ms = now.cpu_total_ms?.checked_sub(then.cpu_total_ms?)?;
+            let passed_ms = now.measured_at_ms.checked_sub(then.measured_at_ms)?;
+            used_ms.saturating_mul(1000).checked_div(passed_ms)
+        };
+        let type_of = |job: &Job| (job.release.clone(), job.process_type.clone());
+        let without_mean = jobs.iter().filter(|job| mean(job).is_none());
+        let momentary: BTreeSet<_> = without_mean.map(type_of).collect();
+        for job in jobs {
+            if !momentary.contains(&type_of(job))
+                && let Some(mean) = mean(job)
+                && let Some(usage) = &mut job.usage
+            {
+                usage.cpu_millis = mean;
+            }
+        }
+    }
+}
 
 /// The processor use of a job that is up, or was up and fails its health check now.
 #[derive(Debug, Clone, Copy)]
@@ -19,12 +55,13 @@ impl Load {
     /// counts as at least as busy as those that are up.
     pub(crate) fn mean_millis(jobs: &[Self], present: u32) -> f64 {
         let up = || jobs.iter().filter(|it| it.is_up);
-        let usual = up().map(|it| it.cpu_millis).sum::<u64>() / up().count().max(1) as u64;
+        // A worker may tell any figure, so a sum of integers could overflow.
+        let usual = up().map(|it| it.cpu_millis as f64).sum::<f64>() / up().count().max(1) as f64;
         let each = jobs.iter().map(|it| match it.is_up {
-            true => it.cpu_millis,
-            false => it.cpu_millis.max(usual),
+            true => it.cpu_millis as f64,
+            false => usual.max(it.cpu_millis as f64),
         });
-        each.sum::<u64>() as f64 / jobs.len().max(present as usize) as f64
+        each.sum::<f64>() / jobs.len().max(present as usize) as f64
     }
 }
 
@@ -115,6 +152,74 @@ mod tests {
         cooldown_seconds: None,
     };
     const MINUTE: u64 = 60_000;
+
+    /// A job that uses 70 thousandths of a processor at the moment when it is measured.
+    fn measured(id: &str, second: u64, cpu_total_ms: Option<u64>) -> Job {
+        Job {
+            id: id.to_owned(),
+            usage: Some(JobUsage {
+                cpu_millis: 70,
+                cpu_total_ms,
+                measured_at_ms: second * 1000,
+                ..JobUsage::default()
+            }),
+            ..Job::default()
+        }
+    }
+
+    fn first_load(readings: &mut Readings, mut jobs: Vec<Job>) -> Option<u64> {
+        readings.average(&mut jobs);
+        Some(jobs[0].usage?.cpu_millis)
+    }
+
+    #[test]
+    fn a_jobs_load_is_its_mean_since_the_last_round() {
+        let mut readings = Readings::default();
+        let mut read = |job| first_load(&mut readings, vec![job]);
+        assert_eq!(read(measured("a", 0, Some(9000))), Some(70));
+        assert_eq!(read(measured("a", 10, Some(12_000))), Some(300));
+        assert_eq!(read(measured("a", 30, Some(20_000))), Some(400));
+        let restarted = Job {
+            restarts: Some(1),
+            ..measured("a", 40, Some(21_000))
+        };
+        assert_eq!(read(restarted), Some(70));
+        for second in [50, 60] {
+            assert_eq!(read(measured("a", second, None)), Some(70), "an older host");
+        }
+    }
+
+    #[test]
+    fn no_mean_spans_a_round_in_which_the_host_was_silent() {
+        let mut readings = Readings::default();
+        let mut read = |job| first_load(&mut readings, vec![job]);
+        read(measured("a", 0, Some(0)));
+        let unknown = Job {
+            usage: None,
+            ..measured("a", 15, None)
+        };
+        assert_eq!(read(unknown), None);
+        assert_eq!(read(measured("a", 600, Some(600))), Some(70));
+    }
+
+    #[test]
+    fn work_that_a_new_job_has_taken_over_is_not_counted_twice() {
+        let mut readings = Readings::default();
+        let mut read = |jobs| first_load(&mut readings, jobs);
+        read(vec![measured("a", 0, Some(0))]);
+        let both = |second, total| ["a", "b"].map(|id| measured(id, second, Some(total)));
+        assert_eq!(read(both(10, 9000).into()), Some(70));
+        assert_eq!(read(both(20, 14_000).into()), Some(500));
+    }
+
+    #[test]
+    fn a_lying_host_cannot_take_away_the_load_of_other_jobs() {
+        let loads = [u64::MAX - 899, 900].map(|cpu_millis| Load {
+            cpu_millis,
+            is_up: true,
+        });
+        assert!(Load::mean_millis(&loads, 2) > 450.0);
+    }
 
     #[test]
     fn an_unresponsive_job_does_not_lower_the_load_but_one_that_starts_does() {

@@ -251,6 +251,12 @@ impl fmt::Display for Exceeded {
 pub struct JobUsage {
     /// Processor time, in thousandths of a processor.
     pub cpu_millis: u64,
+    /// Processor time since the job's last start. Hosts of earlier releases do not tell it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cpu_total_ms: Option<u64>,
+    /// When `cpu_total_ms` was read, by the host's clock.
+    #[serde(default)]
+    pub measured_at_ms: u64,
     /// Memory.
     pub memory_bytes: u64,
     /// Processes and threads.

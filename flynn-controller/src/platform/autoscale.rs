@@ -12,7 +12,7 @@ use super::Platform;
 use crate::{
     Error, Result,
     auth::Caller,
-    autoscale::{Load, Scaler},
+    autoscale::{Load, Readings, Scaler},
     job_view,
     model::{
         App, Autoscale, Counts, Job, JobState, ProcessType, Release, Role, ScaleRequest, Time,
@@ -24,17 +24,23 @@ use crate::{
 const MAX_POLICIES: usize = 100;
 /// After so much of a round, a team's other apps wait for the next one. Each question to its quota reads all its apps.
 const TIME_PER_TEAM: Duration = Duration::from_secs(3);
+/// How long a host may take to measure its jobs. An overloaded host is slow, and its jobs need the autoscaler most.
+const BUSY_HOST_DEADLINE: Duration = Duration::from_secs(5);
 
-/// What [`Platform::autoscale`] remembers, by app and process type.
+/// What [`Platform::autoscale`] remembers.
 #[derive(Debug, Default)]
-pub(crate) struct Scalers(BTreeMap<(String, String), Scaler>);
+pub(crate) struct Scalers {
+    /// By app and process type.
+    types: BTreeMap<(String, String), Scaler>,
+    readings: Readings,
+}
 
 impl Scalers {
     /// Forgets the load of an app, and begins its cooldown anew. More jobs are still wanted at once.
     fn restart(&mut self, app: &App, now_ms: u64) {
         for name in app.autoscale.keys() {
             let key = (app.id.clone(), name.clone());
-            self.0.insert(key, Scaler::new(now_ms));
+            self.types.insert(key, Scaler::new(now_ms));
         }
     }
 }
@@ -123,8 +129,10 @@ impl Platform {
                 matches!(job.state, JobState::Up | JobState::Starting) && ids.contains(&*job.app)
             })
             .collect();
-        self.measure(state, &mut jobs).await;
-        scalers.0.retain(|(app, _), _| ids.contains(&**app));
+        self.measure_within(BUSY_HOST_DEADLINE, state, &mut jobs)
+            .await;
+        scalers.readings.average(&mut jobs);
+        scalers.types.retain(|(app, _), _| ids.contains(&**app));
         let mut spent = BTreeMap::<_, Duration>::new();
         for app in apps {
             // During a deployment, the jobs of the current release have only a part of the load.
@@ -178,8 +186,13 @@ impl Platform {
                     is_up: job.state == JobState::Up,
                 })
             });
-            // A job of unknown load may be fully busy: leave the count as it is.
+            let key = (app.id.clone(), name.clone());
+            // A job of unknown load may be fully busy: leave the count as it is, and begin the cooldown anew.
             let Some(used) = used.collect::<Option<Vec<_>>>() else {
+                let unknown = jobs.iter().filter(is_its).find(|it| it.usage.is_none());
+                let job = unknown.map(|it| &it.id);
+                tracing::info!(app = %app.name, process = %name, job, "the load of a job is unknown, so the count stays");
+                scalers.types.insert(key, Scaler::new(now_ms));
                 continue;
             };
             let mut limits = release.processes.get(name).cloned().unwrap_or_default();
@@ -197,8 +210,7 @@ impl Platform {
             if used.iter().all(|it| !it.is_up) {
                 percent = percent.max(f64::from(policy.cpu));
             }
-            let key = (app.id.clone(), name.clone());
-            let scaler = match scalers.0.entry(key) {
+            let scaler = match scalers.types.entry(key) {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(new) => {
                     #[cfg(feature = "http")]
@@ -221,7 +233,7 @@ impl Platform {
         let app_now = self.app(&app.id).await?;
         let formation_now = self.store.formation(&app.id, &release.id).await?;
         let is_same = formation_now.is_some_and(|now| now.processes == formation.processes);
-        if app_now.release != app.release || !is_same {
+        if app_now.release != app.release || app_now.autoscale != app.autoscale || !is_same {
             return Ok(());
         }
         let platform = &self.for_caller(Caller::platform("autoscaler"));
@@ -286,9 +298,10 @@ mod tests {
         let mut app = App::named("shop");
         app.autoscale.insert("web".to_owned(), policy);
         let key = (app.id.clone(), "web".to_owned());
-        let mut scalers = Scalers(BTreeMap::from([(key.clone(), Scaler::new(0))]));
+        let mut scalers = Scalers::default();
+        scalers.types.insert(key.clone(), Scaler::new(0));
         scalers.restart(&app, HOUR);
-        let scaler = scalers.0.get_mut(&key).unwrap();
+        let scaler = scalers.types.get_mut(&key).unwrap();
         assert_eq!(scaler.next(&policy, 4, 1.0, HOUR + 1), 4);
         assert_eq!(scaler.next(&policy, 4, 100.0, HOUR + 2), 8);
         assert_eq!(scaler.next(&policy, 8, 1.0, 2 * HOUR), 1);

@@ -85,8 +85,18 @@ impl Platform {
         Ok(jobs)
     }
 
-    /// Asks the hosts of these jobs what they use.
+    /// Asks the hosts of these jobs what they use, while a person waits.
     pub(super) async fn measure(&self, state: &ClusterState, jobs: &mut [Job]) {
+        self.measure_within(USAGE_DEADLINE, state, jobs).await;
+    }
+
+    /// Sets the usage of the jobs whose hosts answer within `deadline`.
+    pub(super) async fn measure_within(
+        &self,
+        deadline: Duration,
+        state: &ClusterState,
+        jobs: &mut [Job],
+    ) {
         let Some(streams) = &self.streams else {
             return;
         };
@@ -95,7 +105,7 @@ impl Platform {
             jobs.iter().any(|job| job.is_active() && job.host_id == id)
         };
         let asked = state.hosts().filter(has_jobs).map(|host| async {
-            let usages = timeout(USAGE_DEADLINE, streams.usage(&host.host));
+            let usages = timeout(deadline, streams.usage(&host.host));
             Some((host.host.id.as_str(), usages.await.ok()?.ok()?))
         });
         let mut usages: BTreeMap<_, _> = futures::future::join_all(asked)

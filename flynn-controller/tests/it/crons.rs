@@ -3,17 +3,17 @@
 use std::{sync::Arc, time::Duration};
 
 use flynn_controller::{
-    Controller,
+    Controller, Platform, Running,
     http::EventQuery,
     model::{App, Autoscale, Cron, EventKind, JobState, ProcessType, ScaleRequest},
 };
 use futures::StreamExt as _;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     cli::User,
     streams::FakeStreams,
-    world::{DEADLINE, World, event_where, is_scaled, job_of, release_of, scale_to},
+    world::{DEADLINE, World, controller_of, event_where, is_scaled, job_of, release_of, scale_to},
 };
 
 #[tokio::test]
@@ -148,6 +148,75 @@ async fn the_count_of_a_process_type_follows_its_load() {
     user.says("-a blog autoscale web --off").await;
     let app = client.app("blog").await.unwrap();
     assert!(app.autoscale.is_empty());
+}
+
+/// The app `blog` with a controller. Its first job uses a quarter of a processor, and each job should use a tenth.
+struct Loaded {
+    platform: Platform,
+    release: String,
+    _running: (Running, World),
+}
+
+impl Loaded {
+    async fn start(streams: FakeStreams) -> Self {
+        let (world, streams) = (World::with_hosts(1).await, Arc::new(streams));
+        let platform = world.platform_with(Arc::<FakeStreams>::clone(&streams));
+        let controller = controller_of(platform.clone());
+        let app = platform.create_app(App::named("blog")).await.unwrap();
+        let release = platform.create_release(release_of(&app, "ok")).await;
+        let release = release.unwrap();
+        platform.set_release("blog", &release.id).await.unwrap();
+        platform.scale(scale_to(&release, 1)).await.unwrap();
+        world.until_up(&release, "web", 1).await;
+        for job in platform.jobs("blog").await.unwrap() {
+            streams.write(&job.uuid, 1, "stdout", "busy");
+        }
+        let policy = Autoscale {
+            min: 1,
+            max: 9,
+            cpu: 10,
+            cooldown_seconds: None,
+        };
+        platform.put_autoscale("blog", "web", policy).await.unwrap();
+        Self {
+            platform,
+            release: release.id,
+            _running: (controller, world),
+        }
+    }
+
+    async fn count_after(&self, millis: u64) -> u32 {
+        sleep(Duration::from_millis(millis)).await;
+        let formation = self.platform.formation("blog", &self.release).await;
+        formation.unwrap().processes["web"]
+    }
+}
+
+fn slow_hosts(millis: u64) -> FakeStreams {
+    let mut streams = FakeStreams::new();
+    streams.usage_delay = Some(Duration::from_millis(millis));
+    streams
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_autoscaler_sees_work_between_its_rounds() {
+    let mut streams = FakeStreams::new();
+    streams.bursts_since = Some(Instant::now());
+    assert_eq!(Loaded::start(streams).await.count_after(5000).await, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_autoscaler_waits_for_an_overloaded_host() {
+    let blog = Loaded::start(slow_hosts(2000)).await;
+    assert_eq!(blog.count_after(10_000).await, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_round_that_waits_for_a_host_does_not_scale_after_autoscaling_has_ended() {
+    let blog = Loaded::start(slow_hosts(900)).await;
+    assert_eq!(blog.count_after(500).await, 1);
+    blog.platform.delete_autoscale("blog", "web").await.unwrap();
+    assert_eq!(blog.count_after(10_000).await, 1);
 }
 
 #[tokio::test]

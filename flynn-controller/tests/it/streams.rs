@@ -28,6 +28,7 @@ use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     sync::broadcast,
+    time::Instant,
 };
 
 use crate::world::{DEADLINE, World, a_host, obey, release_of, scale_to};
@@ -47,6 +48,10 @@ pub(crate) struct FakeStreams {
     is_silent: bool,
     /// The hosts repeat logs without end, and tell the usage of each other's jobs.
     lies: bool,
+    /// Since this time the jobs work in bursts: as much as before, but never while their hosts measure.
+    pub(crate) bursts_since: Option<Instant>,
+    /// How long the hosts take to tell the usage.
+    pub(crate) usage_delay: Option<Duration>,
     /// The volumes that were made, as `host/name`.
     pub(crate) made: Mutex<Vec<String>>,
     /// The volumes that were deleted, as `host/name`.
@@ -66,6 +71,8 @@ impl FakeStreams {
             refuses: false,
             is_silent: false,
             lies: false,
+            bursts_since: None,
+            usage_delay: None,
             made: Mutex::default(),
             removed: Mutex::default(),
             machines: Mutex::default(),
@@ -91,6 +98,8 @@ impl FakeStreams {
 /// What every job uses that has written something.
 const USAGE: JobUsage = JobUsage {
     cpu_millis: 250,
+    cpu_total_ms: None,
+    measured_at_ms: 0,
     memory_bytes: 64 << 20,
     processes: 3,
 };
@@ -164,13 +173,22 @@ impl JobStreams for FakeStreams {
         if self.refuses {
             return std::future::pending().await;
         }
+        if let Some(delay) = self.usage_delay {
+            tokio::time::sleep(delay).await;
+        }
+        let usage = self.bursts_since.map_or(USAGE, |since| JobUsage {
+            cpu_millis: 0,
+            cpu_total_ms: (since.elapsed() / 4).as_millis().try_into().ok(),
+            measured_at_ms: since.elapsed().as_millis().try_into().unwrap(),
+            ..USAGE
+        });
         let jobs = self.lines.lock();
         let id = match host.id.as_str() {
             "host0" if self.lies => "host1",
             "host1" if self.lies => "host0",
             own => own,
         };
-        let jobs = jobs.keys().map(|job| (format!("{id}-{job}"), USAGE));
+        let jobs = jobs.keys().map(|job| (format!("{id}-{job}"), usage));
         Ok(jobs.collect())
     }
 

@@ -46,7 +46,11 @@ async fn limits_hold_in(program: &'static str) {
         let handle = cell.host().handle();
         eventually("the job is held back", async || {
             let usage = *handle.usage().await.get(&busy)?;
-            (usage.processes > 30 && (100..=300).contains(&usage.cpu_millis)).then_some(())
+            let later = *handle.usage().await.get(&busy)?;
+            let used_ms = later.cpu_total_ms? - usage.cpu_total_ms?;
+            let mean = used_ms * 1000 / (later.measured_at_ms - usage.measured_at_ms);
+            let is_held = |millis| (100..=300).contains(&millis);
+            (usage.processes > 30 && is_held(usage.cpu_millis) && is_held(mean)).then_some(())
         })
         .await;
 

@@ -13,7 +13,8 @@ use tokio::{
 };
 
 use super::{
-    Options, SLOW, bootstrap, controller_answers, flynn, say, seconds, status::jobs_up,
+    Options, SLOW, bootstrap, controller_answers, flynn, say, seconds,
+    status::{flynn_json, jobs_up},
     table::Table,
 };
 use crate::testbed::{
@@ -120,14 +121,11 @@ async fn start(bed: &mut Testbed, options: &Options, table: &mut Table) -> Resul
 
 /// Returns the memory of all hosts at the peak.
 async fn scale_out_and_in(bed: &Testbed, table: &mut Table) -> Result<u64> {
-    for app in [WEB, AUTH] {
-        // So low that a job reaches it on a busy machine, too.
-        let command = format!("-a {app} autoscale web --min 2 --max 3 --cpu 4% --cooldown 10");
-        flynn(bed, &Vec::from_iter(command.split(' '))).await?;
-    }
+    // So low that a job reaches it on a slow machine, too.
+    autoscale(bed, 3).await?;
     let counts = async || {
         // Each look is a program, which takes processor time from the apps.
-        sleep(Duration::from_millis(500)).await;
+        sleep(Duration::from_secs(1)).await;
         let jobs = jobs_up(bed).await?;
         let count = |app| {
             jobs.get(&format!("{app}/web"))
@@ -142,10 +140,11 @@ async fn scale_out_and_in(bed: &Testbed, table: &mut Table) -> Result<u64> {
         host: host(bed),
         path: "/".to_owned(),
         is_tls: false,
-        clients: 12,
+        // More would only queue up on a slow machine, until the services give up on each other.
+        clients: 4,
         pause: Duration::from_millis(1),
     });
-    eventually(
+    let scaled_out = eventually(
         "acme-web to be scaled out",
         Duration::from_secs(90),
         || async {
@@ -153,7 +152,13 @@ async fn scale_out_and_in(bed: &Testbed, table: &mut Table) -> Result<u64> {
             Ok(())
         },
     )
-    .await?;
+    .await;
+    if let Err(error) = scaled_out {
+        let jobs = flynn_json(bed, &["-a", WEB, "ps"]).await?;
+        let usages = jobs.as_array().into_iter().flatten();
+        let usages = Value::from_iter(usages.map(|job| job["usage"].clone()));
+        return Err(error.context(format!("the jobs of acme-web use {usages}")));
+    }
     table.seconds("scaled_out_s", "scaled out under load", seconds(started));
     let memory = testbed::memory_of(&bed.data_dirs());
     let report = load.finish().await;
@@ -173,7 +178,18 @@ async fn scale_out_and_in(bed: &Testbed, table: &mut Table) -> Result<u64> {
     )
     .await?;
     table.seconds("scaled_in_s", "scaled in again", seconds(started));
+    // The few requests of `flynn-chaos` must not start jobs.
+    autoscale(bed, 60).await?;
     Ok(memory)
+}
+
+async fn autoscale(bed: &Testbed, percent: u8) -> Result<()> {
+    for app in [WEB, AUTH] {
+        let command =
+            format!("-a {app} autoscale web --min 2 --max 3 --cpu {percent}% --cooldown 10");
+        flynn(bed, &Vec::from_iter(command.split(' '))).await?;
+    }
+    Ok(())
 }
 
 /// Runs each fault once, and keeps the report in the cluster's directory. Returns what fell short.

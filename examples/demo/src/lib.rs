@@ -217,6 +217,7 @@ pub async fn demo(options: &Options) -> Result<Vec<String>> {
     let outcome = match is_new {
         true if is_acme => {
             bed.use_zones(&acme::ZONES);
+            bed.use_sessions();
             acme::show(&mut bed, options).await
         }
         true => show(&mut bed, options).await,

@@ -48,6 +48,8 @@ pub struct Testbed {
     lan: Option<Lan>,
     /// Hosts without a process of their own.
     in_process: JoinSet<()>,
+    /// See [`Self::use_sessions`].
+    has_sessions: bool,
 }
 
 /// One of them.
@@ -176,6 +178,7 @@ impl Testbed {
             hosts,
             lan: None,
             in_process: JoinSet::new(),
+            has_sessions: false,
         })
     }
 
@@ -210,6 +213,7 @@ impl Testbed {
             hosts,
             lan: Some(lan),
             in_process: JoinSet::new(),
+            has_sessions: false,
         })
     }
 
@@ -313,6 +317,12 @@ impl Testbed {
         self.dir().join("flynnrc")
     }
 
+    /// Starts each daemon in a session of its own. Linux shares busy processors equally among sessions and the two cgroups of
+    /// jobs, so in one session all daemons together get only a third, and a slow machine starves the store.
+    pub fn use_sessions(&mut self) {
+        self.has_sessions = true;
+    }
+
     /// Starts the daemon of host `n` (from 0). Its output goes to `daemon.log` in its directory.
     ///
     /// # Errors
@@ -344,8 +354,16 @@ impl Testbed {
             .args(["daemon", "--data-dir"])
             .arg(&host.data_dir)
             .stdout(log.try_clone()?)
-            .stderr(log)
-            .process_group(0);
+            .stderr(log);
+        if self.has_sessions {
+            #[expect(unsafe_code, reason = "std has no stable way to begin a session")]
+            // SAFETY: `setsid` is async-signal-safe, and nothing is allocated or locked.
+            unsafe {
+                command.pre_exec(|| Ok(nix::unistd::setsid().map(drop)?));
+            }
+        } else {
+            command.process_group(0);
+        }
         let daemon = command.spawn().context("flynn-host cannot be started")?;
         host.daemon = Some(daemon);
         Ok(())

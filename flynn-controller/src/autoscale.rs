@@ -2,36 +2,37 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use flynn_sched::JobUsage;
-
 use crate::model::{Autoscale, Job};
 
 /// Loads that differ from the target by no more than this share of it change nothing.
 const TOLERANCE: f64 = 0.1;
 
-/// The usage and the number of restarts that each job had in the last round.
+/// The jobs of the last round, by their ids.
 #[derive(Debug, Default)]
-pub(crate) struct Readings(BTreeMap<String, (JobUsage, Option<u32>)>);
+pub(crate) struct Readings(BTreeMap<String, Job>);
 
 impl Readings {
     /// Replaces each job's processor use by its mean since the last round. A host measures only a moment, in which a job that
     /// works in bursts is either idle or fully busy.
     ///
-    /// If one job has no mean, all jobs of its type keep their momentary figures: their means would include the work that a new
-    /// job has taken over since.
+    /// If one job has no mean or has gone, all jobs of its type keep their momentary figures: work has moved between them since,
+    /// and their means would count it twice or not at all.
     pub(crate) fn average(&mut self, jobs: &mut [Job]) {
-        let reading = |job: &Job| Some((job.id.clone(), (job.usage?, job.restarts)));
-        let earlier = std::mem::replace(&mut self.0, jobs.iter().filter_map(reading).collect());
+        let by_id = jobs.iter().map(|job| (job.id.clone(), job.clone()));
+        let earlier = std::mem::replace(&mut self.0, by_id.collect());
         let mean = |job: &Job| {
-            let (then, _) = earlier.get(&job.id).filter(|it| it.1 == job.restarts)?;
-            let now = job.usage?;
+            let then = earlier
+                .get(&job.id)
+                .filter(|it| it.restarts == job.restarts);
+            let (then, now) = (then?.usage?, job.usage?);
             let used_ms = now.cpu_total_ms?.checked_sub(then.cpu_total_ms?)?;
             let passed_ms = now.measured_at_ms.checked_sub(then.measured_at_ms)?;
             used_ms.saturating_mul(1000).checked_div(passed_ms)
         };
         let type_of = |job: &Job| (job.release.clone(), job.process_type.clone());
         let without_mean = jobs.iter().filter(|job| mean(job).is_none());
-        let momentary: BTreeSet<_> = without_mean.map(type_of).collect();
+        let gone = earlier.values().filter(|job| !self.0.contains_key(&job.id));
+        let momentary: BTreeSet<_> = without_mean.chain(gone).map(type_of).collect();
         for job in jobs {
             if !momentary.contains(&type_of(job))
                 && let Some(mean) = mean(job)
@@ -143,6 +144,8 @@ impl Scaler {
 
 #[cfg(test)]
 mod tests {
+    use flynn_sched::JobUsage;
+
     use super::*;
 
     const POLICY: Autoscale = Autoscale {
@@ -203,13 +206,14 @@ mod tests {
     }
 
     #[test]
-    fn work_that_a_new_job_has_taken_over_is_not_counted_twice() {
+    fn no_mean_spans_a_round_in_which_a_job_came_or_went() {
         let mut readings = Readings::default();
         let mut read = |jobs| first_load(&mut readings, jobs);
         read(vec![measured("a", 0, Some(0))]);
         let both = |second, total| ["a", "b"].map(|id| measured(id, second, Some(total)));
         assert_eq!(read(both(10, 9000).into()), Some(70));
         assert_eq!(read(both(20, 14_000).into()), Some(500));
+        assert_eq!(read(vec![measured("a", 30, Some(19_000))]), Some(70));
     }
 
     #[test]

@@ -254,7 +254,7 @@ pub struct JobUsage {
     /// Processor time since the job's last start. Hosts of earlier releases do not tell it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu_total_ms: Option<u64>,
-    /// When `cpu_total_ms` was read, by the host's clock.
+    /// When `cpu_total_ms` was read, by the host's monotonic clock: only differences have a meaning.
     #[serde(default)]
     pub measured_at_ms: u64,
     /// Memory.

@@ -180,21 +180,14 @@ impl Platform {
         for (name, policy) in &app.autoscale {
             let present = formation.processes.get(name).copied().unwrap_or_default();
             let is_its = |job: &&Job| (&job.release, &job.process_type) == (&release.id, name);
-            let used = jobs.iter().filter(is_its).map(|job| {
+            let its: Vec<&Job> = jobs.iter().filter(is_its).collect();
+            let used = its.iter().filter_map(|job| {
                 Some(Load {
                     cpu_millis: job.usage.as_ref()?.cpu_millis,
                     is_up: job.state == JobState::Up,
                 })
             });
-            let key = (app.id.clone(), name.clone());
-            // A job of unknown load may be fully busy: leave the count as it is, and begin the cooldown anew.
-            let Some(used) = used.collect::<Option<Vec<_>>>() else {
-                let unknown = jobs.iter().filter(is_its).find(|it| it.usage.is_none());
-                let job = unknown.map(|it| &it.id);
-                tracing::info!(app = %app.name, process = %name, job, "the load of a job is unknown, so the count stays");
-                scalers.types.insert(key, Scaler::new(now_ms));
-                continue;
-            };
+            let used: Vec<_> = used.collect();
             let mut limits = release.processes.get(name).cloned().unwrap_or_default();
             limits.resources.fill_defaults();
             let limit = limits
@@ -202,14 +195,15 @@ impl Platform {
                 .cpu
                 .and_then(|cpu| cpu.limit)
                 .unwrap_or_default();
-            if used.is_empty() || limit <= 0 {
+            if its.is_empty() || limit <= 0 {
                 continue;
             }
             let mut percent = 100.0 * Load::mean_millis(&used, present) / limit as f64;
-            // Unresponsive jobs get no requests, so their low load is no reason to shrink.
-            if used.iter().all(|it| !it.is_up) {
+            // A job of unknown load may be fully busy, and unresponsive jobs get no requests. Neither is a reason to shrink.
+            if used.len() < its.len() || used.iter().all(|it| !it.is_up) {
                 percent = percent.max(f64::from(policy.cpu));
             }
+            let key = (app.id.clone(), name.clone());
             let scaler = match scalers.types.entry(key) {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(new) => {

@@ -150,7 +150,7 @@ async fn the_count_of_a_process_type_follows_its_load() {
     assert!(app.autoscale.is_empty());
 }
 
-/// The app `blog` with a controller. Its first job uses a quarter of a processor, and each job should use a tenth.
+/// The app `blog` with a controller. Each job should use a tenth of a processor. One uses a quarter; the load of others is unknown.
 struct Loaded {
     platform: Platform,
     release: String,
@@ -158,7 +158,7 @@ struct Loaded {
 }
 
 impl Loaded {
-    async fn start(streams: FakeStreams) -> Self {
+    async fn start(streams: FakeStreams, count: u32) -> Self {
         let (world, streams) = (World::with_hosts(1).await, Arc::new(streams));
         let platform = world.platform_with(Arc::<FakeStreams>::clone(&streams));
         let controller = controller_of(platform.clone());
@@ -166,16 +166,15 @@ impl Loaded {
         let release = platform.create_release(release_of(&app, "ok")).await;
         let release = release.unwrap();
         platform.set_release("blog", &release.id).await.unwrap();
-        platform.scale(scale_to(&release, 1)).await.unwrap();
-        world.until_up(&release, "web", 1).await;
-        for job in platform.jobs("blog").await.unwrap() {
-            streams.write(&job.uuid, 1, "stdout", "busy");
-        }
+        platform.scale(scale_to(&release, count)).await.unwrap();
+        world.until_up(&release, "web", count as usize).await;
+        let job = &platform.jobs("blog").await.unwrap()[0];
+        streams.write(&job.uuid, 1, "stdout", "busy");
         let policy = Autoscale {
             min: 1,
             max: 9,
             cpu: 10,
-            cooldown_seconds: None,
+            cooldown_seconds: Some(1),
         };
         platform.put_autoscale("blog", "web", policy).await.unwrap();
         Self {
@@ -202,18 +201,26 @@ fn slow_hosts(millis: u64) -> FakeStreams {
 async fn the_autoscaler_sees_work_between_its_rounds() {
     let mut streams = FakeStreams::new();
     streams.bursts_since = Some(Instant::now());
-    assert_eq!(Loaded::start(streams).await.count_after(5000).await, 3);
+    assert_eq!(Loaded::start(streams, 1).await.count_after(5000).await, 3);
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_autoscaler_waits_for_an_overloaded_host() {
-    let blog = Loaded::start(slow_hosts(2000)).await;
+    let blog = Loaded::start(slow_hosts(2000), 1).await;
     assert_eq!(blog.count_after(10_000).await, 3);
 }
 
 #[tokio::test(start_paused = true)]
+async fn jobs_of_unknown_load_let_an_app_grow_but_not_shrink() {
+    let blog = Loaded::start(FakeStreams::new(), 2).await;
+    assert_eq!(blog.count_after(5000).await, 3);
+    let blog = Loaded::start(FakeStreams::new(), 6).await;
+    assert_eq!(blog.count_after(5000).await, 6);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_round_that_waits_for_a_host_does_not_scale_after_autoscaling_has_ended() {
-    let blog = Loaded::start(slow_hosts(900)).await;
+    let blog = Loaded::start(slow_hosts(900), 1).await;
     assert_eq!(blog.count_after(500).await, 1);
     blog.platform.delete_autoscale("blog", "web").await.unwrap();
     assert_eq!(blog.count_after(10_000).await, 1);

@@ -20,7 +20,7 @@ use super::{Drain, machine::Machine};
 use crate::{
     Error, Result,
     attach::{Attached, Channel, Frame, flags},
-    clock::wall_ms,
+    clock::monotonic_ms,
     error::blocking,
     image::{ArtifactReader, is_sha256},
     log::{Cursor, LogLine, LogSink, LogStream, Tail, TailOptions},
@@ -149,7 +149,7 @@ impl HostHandle {
                 let usage = JobUsage {
                     cpu_millis: u64::try_from(cpu_millis).unwrap_or(u64::MAX),
                     cpu_total_ms: now.cpu.as_millis().try_into().ok(),
-                    measured_at_ms: wall_ms(),
+                    measured_at_ms: monotonic_ms(),
                     memory_bytes: now.memory_bytes,
                     processes: now.processes,
                 };

@@ -214,10 +214,12 @@ pub async fn demo(options: &Options) -> Result<Vec<String>> {
         job_network: options.network,
         store: options.store,
     })?;
+    if is_acme {
+        bed.use_sessions();
+    }
     let outcome = match is_new {
         true if is_acme => {
             bed.use_zones(&acme::ZONES);
-            bed.use_sessions();
             acme::show(&mut bed, options).await
         }
         true => show(&mut bed, options).await,

@@ -317,8 +317,8 @@ impl Testbed {
         self.dir().join("flynnrc")
     }
 
-    /// Starts each daemon in a session of its own. Linux shares busy processors equally among sessions and the two cgroups of
-    /// jobs, so in one session all daemons together get only a third, and a slow machine starves the store.
+    /// Starts each daemon in a session of its own. With autogroup scheduling, a session gets as much of busy processors as each
+    /// of the cgroups `flynn` and `flynn-system`. In one session all daemons get only a third, and a slow machine starves the store.
     pub fn use_sessions(&mut self) {
         self.has_sessions = true;
     }

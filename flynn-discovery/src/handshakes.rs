@@ -1,14 +1,14 @@
 //! A bounded set of connections whose peers are not authenticated yet.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, net::IpAddr};
 
 use tokio::task::{AbortHandle, JoinSet};
 
-/// Handshakes under way. When there are too many, the oldest is aborted, so that silent peers block nobody.
+/// Handshakes under way. When there are too many, an old one is aborted, so that silent peers block nobody.
 #[derive(Debug)]
 pub(crate) struct Handshakes<T> {
     tasks: JoinSet<T>,
-    oldest_first: VecDeque<AbortHandle>,
+    oldest_first: VecDeque<(IpAddr, AbortHandle)>,
     most: usize,
 }
 
@@ -22,17 +22,24 @@ impl<T: Send + 'static> Handshakes<T> {
         }
     }
 
-    /// Begins a handshake.
-    pub(crate) fn spawn(&mut self, handshake: impl Future<Output = T> + Send + 'static) {
-        self.oldest_first.push_back(self.tasks.spawn(handshake));
-        if self.oldest_first.len() > self.most {
-            self.oldest_first
-                .retain(|handshake| !handshake.is_finished());
+    /// Begins a handshake with a peer at `address`. An address with over a quarter of the places makes room among its own, so
+    /// that it cannot push out the others.
+    pub(crate) fn spawn(
+        &mut self,
+        address: IpAddr,
+        handshake: impl Future<Output = T> + Send + 'static,
+    ) {
+        let all = &mut self.oldest_first;
+        all.push_back((address, self.tasks.spawn(handshake)));
+        if all.len() > self.most {
+            all.retain(|(_, handshake)| !handshake.is_finished());
         }
-        if self.oldest_first.len() > self.most
-            && let Some(oldest) = self.oldest_first.pop_front()
-        {
-            oldest.abort();
+        if all.len() > self.most {
+            let mut own = (0..all.len()).filter(|at| all[*at].0 == address);
+            let oldest_own = own.next().filter(|_| own.count() >= self.most / 4);
+            if let Some((_, oldest)) = all.remove(oldest_own.unwrap_or(0)) {
+                oldest.abort();
+            }
         }
     }
 
@@ -47,5 +54,24 @@ impl<T: Send + 'static> Handshakes<T> {
                 return Some(outcome);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_crowd_from_one_address_does_not_push_out_another() {
+        let mut handshakes = Handshakes::new(8);
+        handshakes.spawn([10, 0, 0, 1].into(), async { true });
+        for _ in 0..100 {
+            handshakes.spawn([10, 0, 0, 2].into(), async { false });
+        }
+        let mut ended = Vec::new();
+        while let Some(is_first) = handshakes.next().await {
+            ended.push(is_first);
+        }
+        assert!(ended.len() == 8 && ended.contains(&true), "{ended:?}");
     }
 }

@@ -14,10 +14,7 @@ use axum::{
     extract::ConnectInfo,
     response::{IntoResponse, Response},
 };
-use futures::{
-    FutureExt, StreamExt,
-    future::{BoxFuture, ready},
-};
+use futures::{FutureExt, StreamExt};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -60,8 +57,8 @@ pub async fn serve(
 
 /// As [`serve`], with credentials. With a certificate, connections are encrypted, and the request's extensions hold the
 /// [`Identity`] of a caller that has shown a certificate of the same cell. Callers without a certificate have their own
-/// limit of 2048 connections, beyond which their oldest is closed. Callers with one get a quarter of the files that the
-/// process may open, from 4096 to 16,384 connections.
+/// limit of 2048 connections, beyond which an old one is closed; they do not count for their address. Callers with one get a
+/// quarter of the files that the process may open, from 4096 to 16,384 connections.
 ///
 /// # Errors
 ///
@@ -107,17 +104,18 @@ pub async fn serve_as(
                         tracing::warn!(most, "too many connections: new ones from other machines are closed at once");
                     }
                     let own = stream.local_addr().ok().map(|own| own.ip());
-                    let Some(share) = take_share(&mut shares, remote.ip(), own, is_full) else {
+                    // Refuse before the handshake, so that the caller knows that its request was not sent.
+                    if take_share(&mut shares, remote.ip(), own, is_full).is_none() {
                         continue;
-                    };
+                    }
                     let connection = Connection {
                         app: app.clone(),
                         credentials: credentials.clone(),
                         remote,
                         is_closing: is_closing.clone(),
-                        _share: share,
                     };
-                    handshakes.spawn(connection.greet(stream));
+                    let greeting = connection.greet(stream);
+                    handshakes.spawn(remote.ip(), greeting.map(move |known| (known, remote, own)));
                 }
                 // Not a listening socket: accepting again cannot mend it.
                 Err(e) if e.kind() == io::ErrorKind::InvalidInput => return Err(e),
@@ -127,8 +125,13 @@ pub async fn serve_as(
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             },
-            Some(known) = handshakes.next() => {
-                connections.spawn(known);
+            Some((known, remote, own)) = handshakes.next() => {
+                // Count only known callers: a host's jobs have its address, and must not lock it out.
+                if let Some(serving) = known
+                    && let Some(share) = take_share(&mut shares, remote.ip(), own, false)
+                {
+                    connections.spawn(serving.map(|()| drop(share)));
+                }
             }
             Some(_) = connections.join_next() => {}
             () = &mut shutdown => break,
@@ -137,8 +140,8 @@ pub async fn serve_as(
     drop(listener);
     closing.send_replace(true);
     let drained = async {
-        while let Some(known) = handshakes.next().await {
-            connections.spawn(known);
+        while let Some((known, ..)) = handshakes.next().await {
+            connections.extend(known);
         }
         while connections.join_next().await.is_some() {}
     };
@@ -205,14 +208,12 @@ struct Connection {
     credentials: Credentials,
     remote: SocketAddr,
     is_closing: watch::Receiver<bool>,
-    /// Counts this connection for its address.
-    _share: Arc<()>,
 }
 
 impl Connection {
     /// Authenticates the caller, and returns the future that serves it. A caller without a required certificate is
     /// served right here, so that it stays under the limit for strangers.
-    async fn greet(self, stream: TcpStream) -> BoxFuture<'static, ()> {
+    async fn greet(self, stream: TcpStream) -> Option<impl Future<Output = ()>> {
         if let Err(cause) = stream.set_nodelay(true) {
             tracing::debug!(%cause, "cannot set TCP_NODELAY");
         }
@@ -220,16 +221,16 @@ impl Connection {
             Ok(accepted) => accepted,
             Err(cause) => {
                 tracing::debug!(remote = %self.remote, %cause, "connection refused");
-                return ready(()).boxed();
+                return None;
             }
         };
         let is_stranger = caller.is_none() && self.credentials.identify_callers();
         let serving = self.serve(stream, caller).boxed();
         if !is_stranger {
-            return serving;
+            return Some(serving);
         }
         serving.await;
-        ready(()).boxed()
+        None
     }
 
     async fn serve(self, stream: Box<dyn Stream>, caller: Option<Identity>) {

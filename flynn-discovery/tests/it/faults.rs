@@ -6,6 +6,8 @@ mod etcd;
 mod lock;
 mod network;
 mod raft;
+#[cfg(feature = "tls")]
+mod strangers;
 mod zookeeper;
 
 use std::{path::Path, process::Command, sync::Arc, time::Duration};

@@ -183,7 +183,8 @@ async fn listen(listener: TcpListener, greeter: Arc<Greeter>, inbox: Inbox) {
             accepted = listener.accept() => match accepted {
                 Ok((stream, addr)) => {
                     let greeter = Arc::clone(&greeter);
-                    handshakes.spawn(async move { (addr, greet(stream, &greeter).await) });
+                    let greeting = async move { (addr, greet(stream, &greeter).await) };
+                    handshakes.spawn(addr.ip(), greeting);
                 }
                 Err(error) => {
                     tracing::warn!(%error, "accept failed");

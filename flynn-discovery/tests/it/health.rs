@@ -101,6 +101,25 @@ async fn a_program_is_judged_by_its_exit() {
     );
 }
 
+#[tokio::test]
+async fn a_program_that_is_given_up_leaves_no_children() {
+    let dir = tempfile::tempdir().unwrap();
+    let pipe = dir.path().join("pipe");
+    let made = std::process::Command::new("mkfifo").arg(&pipe).status();
+    assert!(made.unwrap().success());
+    let script = format!("sleep 60 > {} | cat", pipe.display());
+    let check = ExecCheck::new("sh").with_args(["-c", &script]);
+    // Opening waits for the child, and reading for its end.
+    let opening = tokio::task::spawn_blocking(|| std::fs::File::open(pipe).unwrap());
+    let opened = tokio::select! {
+        opened = opening => opened.unwrap(),
+        ended = check.check() => panic!("{ended:?}"),
+    };
+    let reading = tokio::task::spawn_blocking(|| std::io::read_to_string(opened));
+    let ended = tokio::time::timeout(PLENTY, reading).await;
+    assert!(ended.is_ok(), "the child still runs");
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_check_that_hangs_is_unhealthy() {
     #[derive(Debug)]

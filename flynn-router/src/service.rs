@@ -188,6 +188,11 @@ impl Tried {
         self.outcomes(endpoint).next().is_some()
     }
 
+    fn has_failed_near(&self) -> bool {
+        let mut all = self.0.iter();
+        all.any(|(endpoint, how)| endpoint.is_near() && *how != HowTried::Stale)
+    }
+
     fn refused(&self, endpoint: &Endpoint) -> bool {
         self.outcomes(endpoint).any(|how| how == HowTried::Refused)
     }
@@ -256,8 +261,13 @@ impl View {
         }
         let is_for_trial = criteria.random % 100 < u64::from(self.trial_percent);
         let is_due = |e: &Endpoint| e.trial_percent().is_some() == is_for_trial && is_good(e);
-        let chosen = self
-            .near(criteria.random, &is_due)
+        let is_far = |e: &Endpoint| !e.is_near() && is_due(e);
+        let preferred = match tried.has_failed_near() {
+            // All endpoints of the zone may be on one dead host.
+            true => self.pick.pick(criteria.random, &is_far),
+            false => self.near(criteria.random, &is_due),
+        };
+        let chosen = preferred
             .or_else(|| self.pick.pick(criteria.random, &is_due))
             .or_else(|| self.pick.pick(criteria.random, &is_good))
             .or_else(|| self.pick.pick(criteria.random, &|e| !tried.contains(e)))

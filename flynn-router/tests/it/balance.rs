@@ -7,7 +7,7 @@ use flynn_router::RoundRobin;
 use tokio::time::timeout;
 
 use crate::{
-    backend::{Backend, Conn},
+    backend::{Backend, Conn, unused_addr},
     stage::{Scene, Stage, service},
     until,
 };
@@ -101,6 +101,27 @@ async fn backends_of_the_same_zone_are_preferred_while_there_are_any() {
         all_are(&stage, "far").await.then_some(())
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_dead_host_of_the_same_zone_does_not_use_up_the_attempts() {
+    let far = Backend::named("far").await;
+    let scene = Scene::simple(&[]).await;
+    let stage = scene.start_with(|builder| builder.with_zone("a")).await;
+    let (mut registrations, www) = (Vec::new(), service("www"));
+    let dead = (0..8).map(|_| (unused_addr(), "a"));
+    for (n, (addr, zone)) in dead.chain([(far.addr, "b")]).enumerate() {
+        let instance = Instance::new(format!("job-{n}"), addr.to_string(), "http");
+        let instance = instance.unwrap().with_attribute("zone", zone);
+        let options = RegisterOptions::default();
+        let registering = stage.registry.register(&www, instance, options);
+        registrations.push(registering.await.unwrap());
+    }
+    until("the router to know all", async || {
+        (stage.monitor.backends().len() == 9).then_some(())
+    })
+    .await;
+    assert!(all_are(&stage, "far").await);
 }
 
 #[tokio::test]

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use rustix::net::sockopt::set_socket_linger;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf, copy_bidirectional_with_sizes},
     net::TcpStream,
@@ -76,12 +77,14 @@ async fn carry<S: AsyncRead + AsyncWrite + Unpin>(
 /// Copies bytes both ways, and returns how many went up and down. The connections may be silent for ever while the backend's side
 /// is open. After its end the client may go on sending, until no bytes have moved for between one and two `idle_timeout`s.
 ///
-/// After an error, a side that has not got the other's end is reset when it is dropped.
+/// A side that has not got the other's end is reset when it is closed, also if this future is dropped or the process is killed.
 pub(super) async fn join_raw(
     stream: &mut TcpStream,
     backend: &mut TcpStream,
     idle_timeout: Duration,
 ) -> io::Result<(u64, u64)> {
+    // A clean end would make a cut-off stream look whole.
+    let _ = (stream.set_zero_linger(), backend.set_zero_linger());
     let activity = &Activity::new();
     let mut client = Watched { stream, activity };
     let mut backend = Watched {
@@ -101,10 +104,10 @@ pub(super) async fn join_raw(
         copied = copying => copied,
         () = abandoned => Err(io::ErrorKind::TimedOut.into()),
     };
-    // A clean end would make a cut-off stream look whole. A whole stream gets no reset, which would discard its unsent bytes.
+    // A whole stream gets no reset, which would discard its unsent bytes.
     for side in [client, backend] {
-        if !side.activity.is_shut_down.load(Ordering::Relaxed) {
-            let _ = side.stream.set_zero_linger();
+        if side.activity.is_shut_down.load(Ordering::Relaxed) {
+            let _ = set_socket_linger(&*side.stream, None);
         }
     }
     copied

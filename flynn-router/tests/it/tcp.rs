@@ -153,6 +153,31 @@ async fn a_reset_of_one_side_reaches_the_other_as_a_reset() {
 }
 
 #[tokio::test]
+async fn a_router_that_stops_resets_the_streams_that_it_cuts_off() {
+    let listener = TcpListener::bind((IP, 0)).await.unwrap();
+    let port = free_port().await;
+    let route = Route::tcp(port, service("db")).unwrap();
+    let scene = Scene::new().route(route).await;
+    let scene = scene.instance("db", listener.local_addr().unwrap()).await;
+    let mut limits = Limits::default();
+    limits.drain_timeout = Duration::from_millis(100);
+    let mut stage = scene
+        .start_with(|builder| builder.with_tcp_routes(IP, |_| true).with_limits(limits))
+        .await;
+    let mut client = Client::connect(SocketAddr::new(IP, port)).await;
+    let accepted = within("the router's connection", listener.accept()).await;
+    let mut backend = Client::new(accepted.unwrap().0);
+    client.send("half").await;
+    within("the first bytes", backend.exactly(4)).await.unwrap();
+    stage.stop();
+    stage.ended().await;
+    for mut side in [client, backend] {
+        let end = within("the reset", side.stream.read_u8()).await;
+        assert_eq!(end.unwrap_err().kind(), ErrorKind::ConnectionReset);
+    }
+}
+
+#[tokio::test]
 async fn large_streams_pass_both_ways() {
     let backend = echo("").await;
     let port = free_port().await;

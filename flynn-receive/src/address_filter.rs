@@ -1,5 +1,5 @@
-//! Keeps requests to repositories and registries that users name away from the receiver's loopback and the cloud's metadata
-//! service.
+//! Keeps requests to repositories and registries that users name away from the receiver's loopback, the cloud's metadata
+//! service, and other teams' jobs.
 
 use std::{
     env,
@@ -12,7 +12,7 @@ use http::Uri;
 
 use crate::{Error, Result};
 
-/// Refuses a URL that leads to a loopback or link-local address.
+/// Refuses a URL that leads to a loopback or link-local address, or is not HTTPS.
 ///
 /// Returns `host:port:addresses` for curl's `--resolve`, so that curl connects only to the addresses that were checked.
 pub(crate) async fn check(url: &str) -> Result<String> {
@@ -28,12 +28,13 @@ pub(crate) async fn check(url: &str) -> Result<String> {
             "the URL names no server: check its spelling",
         ));
     };
-    let usual = if uri.scheme_str() == Some("http") {
-        80
-    } else {
-        443
-    };
-    let port = server.port_u16().unwrap_or(usual);
+    // Servers inside a network speak plain HTTP, or have no certificate that curl accepts: they never see a request.
+    if uri.scheme_str() != Some("https") {
+        return Err(Error::refused(format!(
+            "{server} would be asked without HTTPS: use https://, or ask an operator to do this"
+        )));
+    }
+    let port = server.port_u16().unwrap_or(443);
     let name = format!("{}:{port}", server.host());
     // `resolve` takes no IPv6 address in brackets.
     let found = match name.parse::<SocketAddr>() {
@@ -87,11 +88,11 @@ mod tests {
             "a@127.0.0.1",
         ] {
             assert!(
-                check(&format!("http://{server}/a")).await.is_err(),
+                check(&format!("https://{server}/a")).await.is_err(),
                 "{server}"
             );
         }
-        for url in ["http://-x.localhost/a", "http://+x.localhost/a"] {
+        for url in ["https://-x.localhost/a", "https://+x.localhost/a"] {
             let why = check(url).await.unwrap_err().to_string();
             assert!(why.contains("names no server"), "{why}");
         }

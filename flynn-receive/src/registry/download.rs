@@ -187,12 +187,6 @@ impl Remote<'_> {
         limit: u64,
     ) -> Result<Response> {
         let addresses = address_filter::check(url).await?;
-        // Servers inside a network speak plain HTTP, or have no certificate that curl accepts: they never see a request.
-        if !url.starts_with("https://") {
-            return Err(Error::refused(
-                "the registry leads to a server without HTTPS: ask an operator to deploy this image",
-            ));
-        }
         let mut curl = Command::new("prlimit");
         curl.arg(format!("--fsize={limit}"))
             .args(["--", "curl", "--disable", "--silent", "--show-error"])

@@ -28,7 +28,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
     def do_GET(self):
         path, login = self.path.split("?")[0], self.headers["Authorization"]
-        last, inside = path.split("/")[-1], f"http://127.0.0.1:{private.server_port}/secret"
+        last, inside = path.split("/")[-1], f"https://127.0.0.1:{private.server_port}/secret"
         if self.server in [private, plain]:
             print("PRIVATE", path, flush=True)
             self.answer(404)
@@ -58,7 +58,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
 registry, cdn, plain, private = [http.server.ThreadingHTTPServer((it, 0), Handler) for it in [sys.argv[1]] * 3 + ["127.0.0.1"]]
 tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 tls.load_cert_chain(sys.argv[2] + "/certificate.pem", sys.argv[2] + "/key.pem")
-for server in [registry, cdn]:
+for server in [registry, cdn, private]:
     server.socket = tls.wrap_socket(server.socket, server_side=True)
 for server in [cdn, plain, private]:
     threading.Thread(target=server.serve_forever, daemon=True).start()

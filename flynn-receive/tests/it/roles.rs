@@ -257,19 +257,21 @@ async fn a_developer_has_nothing_fetched_from_the_receivers_own_machine() {
     );
 
     let (http, path) = (at(tiny.checkout.http), "/apps/tiny/webhook");
-    let new = json!({"repository": "http://127.0.0.1:7/a", "branch": "main"});
-    let made: Value = http.put(path, &new).await.unwrap();
-    call(
-        &tiny,
-        made["secret"].as_str().unwrap(),
-        &json!({"ref": "refs/heads/main"}),
-    )
-    .await;
-    eventually("the fetch is refused", async || {
-        let shown: Value = http.get(path).await.unwrap();
-        shown.to_string().contains("own machine")
-    })
-    .await;
+    // The second could be the job of another team.
+    for (url, why) in [
+        ("https://127.0.0.1:7/a", "own machine"),
+        ("http://192.0.2.1:7/reset?a=", "without HTTPS"),
+    ] {
+        let new = json!({"repository": url, "branch": "main"});
+        let made: Value = http.put(path, &new).await.unwrap();
+        let secret = made["secret"].as_str().unwrap();
+        call(&tiny, secret, &json!({"ref": "refs/heads/main"})).await;
+        eventually("the fetch is refused", async || {
+            let shown: Value = http.get(path).await.unwrap();
+            shown.to_string().contains(why)
+        })
+        .await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -3,7 +3,7 @@
 //! Each key is called like the command that does the same by hand.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt::Display,
     fs, io, panic,
     path::{Component, Path, PathBuf},
@@ -57,7 +57,11 @@ fn one_or_more<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Err
     }
     Ok(match Names::deserialize(from)? {
         Names::One(name) => vec![name],
-        Names::More(names) => names,
+        Names::More(mut names) => {
+            let mut seen = BTreeSet::new();
+            names.retain(|name| seen.insert(name.clone()));
+            names
+        }
     })
 }
 
@@ -612,6 +616,12 @@ mod tests {
         let lowered = raise(ProcessResources::default(), 100).unwrap();
         let usual = raise(lowered, USUAL_PROCESSES).unwrap();
         raise(usual, USUAL_PROCESSES + 1).unwrap_err();
+    }
+
+    #[test]
+    fn a_kind_of_database_that_is_named_twice_counts_once() {
+        let settings = Settings::parse("database = ['redis', 'postgres', 'redis']");
+        assert_eq!(settings.unwrap().database, ["redis", "postgres"]);
     }
 
     #[test]

@@ -12,7 +12,6 @@ use flynn_controller::{
         attach::{self, FromJob},
     },
     model::{Artifact, Job, NewJob, Time},
-    secret::is_sealed,
 };
 use flynn_discovery::credentials::Fingerprint;
 use tokio::{
@@ -132,18 +131,14 @@ impl JobBuildRunner {
         };
         let cache = cache::name_of(&order.app_id)?;
         let path = cache.as_str().to_owned();
-        // The host unseals a value only if it is a whole variable of the job.
-        let variables = order.env.clone().into_iter();
-        let (mut separate, app_env): (BTreeMap<_, _>, _) =
-            variables.partition(|(_, value)| is_sealed(value));
-        let mut job_order = JobOrder {
+        let job_order = JobOrder {
             blobs: self.blob_urls.clone(),
             cell: self.cell.clone(),
             put_slug: sign(Grant::PutByDigest(SLUGS.to_owned()), MAX_SLUG_BYTES),
             get_cache: sign(Grant::Get(path.clone()), 0),
             put_cache: sign(Grant::Put(path), MAX_CACHE_BYTES),
             cache,
-            app_env,
+            app_env: BTreeMap::new(),
             timeout_ms: u64::try_from(BUILD_TIMEOUT.as_millis()).unwrap_or(u64::MAX),
             slug_limit: MAX_SLUG_BYTES,
             cpu_millis: order.resources.cpu.and_then(|it| it.limit),
@@ -154,17 +149,12 @@ impl JobBuildRunner {
                 images: sign(Grant::Images(order.app_id.clone()), MAX_IMAGE_BYTES),
             }),
         };
-        let describe = |job_order: &JobOrder| {
-            serde_json::to_string(job_order)
-                .map_err(|e| Error::upstream("the build could not be described", e))
-        };
-        // Variables stay in the order while they fit: a builder of the release before looks only there.
-        if describe(&job_order)?.len() > MAX_ORDER_BYTES {
-            separate.append(&mut job_order.app_env);
-        }
+        let described = serde_json::to_string(&job_order)
+            .map_err(|e| Error::upstream("the build could not be described", e))?;
         let mut env = self.env.clone();
-        env.insert(JOB_ORDER_VARIABLE.to_owned(), describe(&job_order)?);
-        for (name, value) in separate {
+        env.insert(JOB_ORDER_VARIABLE.to_owned(), described);
+        // The host unseals a value only if it is a whole variable of the job.
+        for (name, value) in order.env.clone() {
             env.insert(format!("{SECRET_PREFIX}{name}"), value);
         }
         env.insert("SOURCE_VERSION".to_owned(), order.commit.clone());
@@ -416,9 +406,6 @@ fn is_of_build(job: &Job, build_id: &str) -> bool {
         .get(NewJob::BUILD_META)
         .is_some_and(|id| id == build_id)
 }
-
-/// The most bytes of an order. Linux passes no variable of more than 128 KiB, with its name, `=` and a zero byte.
-const MAX_ORDER_BYTES: usize = (128 << 10) - JOB_ORDER_VARIABLE.len() - 2;
 
 /// The most bytes of a report.
 const MAX_REPORT: usize = 1 << 20;

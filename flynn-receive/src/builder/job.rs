@@ -38,6 +38,7 @@ pub(crate) struct JobOrder {
     pub(crate) get_cache: String,
     pub(crate) put_cache: String,
     pub(crate) cache: BlobName,
+    /// The builder adds the job's variables with [`SECRET_PREFIX`].
     pub(crate) app_env: BTreeMap<String, String>,
     pub(crate) timeout_ms: u64,
     pub(crate) slug_limit: u64,
@@ -61,7 +62,7 @@ pub(crate) enum JobReport {
 /// The prefix of a build job's last line.
 pub(crate) const REPORT_PREFIX: &str = "##flynn-build ";
 
-/// The prefix of the job's variables that hold the app's secrets, and its other variables if those do not fit into the order.
+/// The prefix of the job's variables that hold the app's variables.
 pub(crate) const SECRET_PREFIX: &str = "FLYNN_BUILD_SECRET_";
 /// The environment variable that holds a build job's order.
 pub(crate) const JOB_ORDER_VARIABLE: &str = "FLYNN_BUILD";

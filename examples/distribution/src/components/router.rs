@@ -69,15 +69,7 @@ pub async fn main() -> Result<()> {
         addrs.iter().map(listen).collect::<Result<Vec<_>>>()
     };
     let listeners = listen(port)?;
-    let encrypted = match listen(https_port) {
-        Ok(listeners) => listeners,
-        // The port is new: a cluster that is upgraded goes on without it.
-        Err(error) if env::var_os("HTTPS_PORT").is_none() => {
-            tracing::warn!("{error:#}; set HTTPS_PORT to serve HTTPS elsewhere");
-            Vec::new()
-        }
-        Err(error) => return Err(error),
-    };
+    let encrypted = listen(https_port)?;
     let status_listener = job.listen("PORT_1", "router's status").await?;
     let api_listener = job.listen("PORT_3", "router's API").await?;
     let keys = job.keys();

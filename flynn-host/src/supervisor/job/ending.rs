@@ -189,6 +189,8 @@ impl JobState {
             }
             (FailureKind::Transient, RestartPolicy::Always) => u32::MAX,
             (FailureKind::Transient, _) => TRANSIENT_ATTEMPTS,
+            // The command may have run.
+            (FailureKind::Permanent, RestartPolicy::Never) if self.stage == Stage::Starting => 1,
             (FailureKind::Permanent, _) => PERMANENT_ATTEMPTS,
         };
         if self.failures + 1 < attempts {

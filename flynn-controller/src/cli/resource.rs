@@ -229,7 +229,9 @@ async fn rotate(context: &Context, client: &Client, resource: &Resource) -> Resu
         );
         let deployed = deploy_changed(client, app, |release| {
             let before = release.env.clone();
-            resource.update_password(&mut release.env);
+            for env in release.envs_mut() {
+                resource.update_password(env);
+            }
             // The app may have the password only in secrets of its own. The controller changes those, but only in a new release.
             if release.env == before {
                 let rotation = format!("{} {}", resource.id, resource.rotations.unwrap_or(0));

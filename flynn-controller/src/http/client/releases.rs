@@ -103,10 +103,10 @@ impl Rollback {
     pub fn new(app: &App, current: &Release, old: &Release, all: &[Resource]) -> Self {
         let (mut release, mut warnings, name) = (old.clone(), Vec::new(), old.name());
         let (databases, others): (Vec<_>, Vec<_>) = all.iter().partition(|it| it.is_of(&app.id));
-        for database in &databases {
-            database.update_password(&mut release.env);
+        for env in release.envs_mut() {
+            databases.iter().for_each(|it| it.update_password(env));
         }
-        if release.env != old.env {
+        if release.envs().ne(old.envs()) {
             release.id.clear();
             warnings.push(format!(
                 "A database's password has changed since {name}: a copy with the new one is deployed."

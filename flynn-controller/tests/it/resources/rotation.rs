@@ -124,6 +124,30 @@ async fn a_new_password_reaches_all_apps_their_own_variables_and_earlier_release
 }
 
 #[tokio::test]
+async fn a_new_password_reaches_the_variables_of_a_process_type() {
+    let mut world = world_with(&Arc::default()).await;
+    let _controller = world.controller();
+    let user = world.user().await;
+    let platform = &world.platform;
+    let current = async || platform.current_release("shop").await.unwrap().unwrap();
+    user.says("-a shop resource add postgres").await;
+    user.says("-a shop resource rotate postgres").await;
+    let mut release = release_of(&platform.app("shop").await.unwrap(), "sleep");
+    release.env = current().await.env;
+    release.processes.get_mut("web").unwrap().env = release.env.clone();
+    let release = platform.create_release(release).await.unwrap();
+    platform.set_release("shop", &release.id).await.unwrap();
+
+    let rollback = format!("release rollback {} -y", release.name());
+    for command in ["resource rotate postgres", &rollback] {
+        user.says(&format!("-a shop {command}")).await;
+        let renewed = current().await;
+        assert_ne!(renewed.env, release.env);
+        assert_eq!(renewed.processes["web"].env, renewed.env, "{command}");
+    }
+}
+
+#[tokio::test]
 async fn a_new_password_reaches_an_app_that_has_only_its_own_copy_of_the_url() {
     let mut world = world_with(&Arc::default()).await;
     let _controller = world.controller();

@@ -23,7 +23,7 @@ use rustix::{
     process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, kill_process_group, waitid},
 };
 use tokio::{
-    io::AsyncReadExt as _,
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, copy},
     net::TcpSocket,
     process::{Child, ChildStdin, ChildStdout},
     sync::watch,
@@ -160,6 +160,40 @@ impl Runner {
         })
     }
 
+    /// Copies the piped output of a tool, and waits for its end.
+    pub(crate) async fn finish_into(
+        &self,
+        program: &Path,
+        mut tool: Tool,
+        to: &mut (dyn AsyncWrite + Send + Unpin),
+    ) -> Result<()> {
+        let mut output = tool.stdout.take().expect("it is piped");
+        // Read both streams at once: the tool blocks when its warnings are not read.
+        let (copied, ended) = tokio::join!(
+            async move { copy(&mut output, to).await },
+            self.finish(program, tool)
+        );
+        copied.map_err(|source| file(program, source))?;
+        ended
+    }
+
+    /// Feeds the piped input of a tool, and waits for its end.
+    pub(crate) async fn finish_from(
+        &self,
+        program: &Path,
+        mut tool: Tool,
+        from: &mut (dyn AsyncRead + Send + Unpin),
+    ) -> Result<()> {
+        let mut input = tool.stdin.take().expect("it is piped");
+        let (copied, ended) = tokio::join!(
+            async move { copy(from, &mut input).await },
+            self.finish(program, tool)
+        );
+        // Report the tool's error first: it explains a failed copy.
+        ended?;
+        copied.map(drop).map_err(|source| file(program, source))
+    }
+
     /// Makes a directory that only the user reads, if it is not there.
     ///
     /// The user may have put a link in its place. So a link must lead to a directory that the user owns already.
@@ -247,8 +281,8 @@ impl Runner {
 /// A running tool. Dropping it kills its children, too: a `pg_basebackup` that is killed does not end its WAL streamer.
 #[derive(Debug)]
 pub(crate) struct Tool {
-    pub(crate) stdin: Option<ChildStdin>,
-    pub(crate) stdout: Option<ChildStdout>,
+    stdin: Option<ChildStdin>,
+    stdout: Option<ChildStdout>,
     /// It leads a process group.
     child: Child,
 }

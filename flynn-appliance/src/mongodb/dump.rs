@@ -57,15 +57,8 @@ impl Mongodb {
         which: &str,
         to: &mut (dyn AsyncWrite + Send + Unpin),
     ) -> Result<()> {
-        let mut tool = self.tool(DUMP, addr, &[which], (Stdio::null(), Stdio::piped()))?;
-        let mut output = tool.stdout.take().expect("it is piped");
-        // Read both streams at once: the tool blocks when its progress is not read.
-        let (copied, ended) = tokio::join!(
-            async move { copy(&mut output, to).await },
-            self.runner.finish(Path::new(DUMP), tool)
-        );
-        copied.map_err(|source| file(Path::new(DUMP), source))?;
-        ended
+        let tool = self.tool(DUMP, addr, &[which], (Stdio::null(), Stdio::piped()))?;
+        self.runner.finish_into(Path::new(DUMP), tool, to).await
     }
 
     /// Like `write_out`, but `Ok(Err(…))` if the tool fails before it has written anything.
@@ -100,16 +93,10 @@ impl Mongodb {
     ) -> Result<()> {
         // An app can add rules that its older documents break.
         let args = [args, &["--bypassDocumentValidation"]].concat();
-        let mut tool = self.tool(RESTORE, addr, &args, (Stdio::piped(), Stdio::null()))?;
-        let mut input = tool.stdin.take().expect("it is piped");
-        let (copied, ended) = tokio::join!(
-            async move { copy(from, &mut input).await },
-            self.runner.finish(Path::new(RESTORE), tool)
-        );
-        // Report the tool's error first: it explains a failed copy.
-        ended?;
-        copied.map_err(|source| file(Path::new(RESTORE), source))?;
-        Ok(())
+        let tool = self.tool(RESTORE, addr, &args, (Stdio::piped(), Stdio::null()))?;
+        self.runner
+            .finish_from(Path::new(RESTORE), tool, from)
+            .await
     }
 
     /// The databases that have data, with their sizes on disk, but for MongoDB's own.

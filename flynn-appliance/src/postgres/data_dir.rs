@@ -3,7 +3,7 @@
 use std::{fs, io::ErrorKind, path::Path, process::Stdio};
 
 use tokio::{
-    io::{AsyncRead, AsyncWrite, copy},
+    io::{AsyncRead, AsyncWrite},
     time::{sleep, timeout},
 };
 
@@ -225,13 +225,9 @@ impl Postgres {
         ];
         self.settings.write_credentials(&self.runner)?;
         let program = self.program("pg_basebackup")?;
-        let mut tool = self
-            .runner
-            .spawn(&program, args, (Stdio::null(), Stdio::piped()))?;
-        let mut output = tool.stdout.take().expect("it is piped");
-        let copied = copy(&mut output, to).await;
-        copied.map_err(|source| file(&program, source))?;
-        self.runner.finish(&program, tool).await
+        let streams = (Stdio::null(), Stdio::piped());
+        let tool = self.runner.spawn(&program, args, streams)?;
+        self.runner.finish_into(&program, tool, to).await
     }
 
     /// Makes the data directory from such an archive.
@@ -243,15 +239,9 @@ impl Postgres {
         self.runner.own_dir(&new)?;
         let program = Path::new("tar");
         let args = ["-xz".to_owned(), "-C".to_owned(), new.display().to_string()];
-        let mut tool = self
-            .runner
-            .spawn(program, args, (Stdio::piped(), Stdio::null()))?;
-        let mut input = tool.stdin.take().expect("it is piped");
-        let copied = copy(from, &mut input).await;
-        drop(input);
-        // Report the tool's error first: it explains a failed copy.
-        self.runner.finish(program, tool).await?;
-        copied.map_err(|source| file(program, source))?;
+        let streams = (Stdio::piped(), Stdio::null());
+        let tool = self.runner.spawn(program, args, streams)?;
+        self.runner.finish_from(program, tool, from).await?;
         self.replace_data(&new)
     }
 

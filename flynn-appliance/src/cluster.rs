@@ -1,7 +1,7 @@
 //! Every decision of a member, without IO: which member is the primary, and which may take over.
 //!
 //! The members form a chain: the primary, its synchronous standby (the *sync*), and asynchronous copies. Each follows the member
-//! before it. So no member is ahead of its upstream, and each keeps its upstream when that is promoted.
+//! before it, and keeps its upstream when that is promoted. A copy that gets another upstream may have writes that this one lacks.
 //!
 //! Safety rests on one rule: **the sync has every acknowledged write.** The primary names a sync only while it refuses writes, and
 //! only when that member has caught up. From then on, every write waits for the sync. So the sync may take over at any time, and no

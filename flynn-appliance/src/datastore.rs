@@ -66,6 +66,9 @@ pub trait Datastore: fmt::Debug + Send + Sync + 'static {
 
     /// Runs the server as a copy of `upstream`, with the data that are there. Returns before it is attached.
     ///
+    /// The data may hold writes of an earlier primary that `upstream` lacks, also at positions that it has. Such a copy must
+    /// discard them, or be neither attached nor among the followers in [`link`](Self::link); then it is copied anew.
+    ///
     /// `is_sync` says whether this copy's confirmations let the primary acknowledge writes.
     async fn follow(&self, upstream: &Peer, is_sync: bool) -> Result<()>;
 

@@ -3,9 +3,9 @@
 //! Real kinds start a server program. This one is its own server, on the loopback and without passwords:
 //!
 //! ```text
-//! GET                  → TEXT
-//! SET TEXT             → OK, when the sync has it, too
-//! PULL ID POSITION     → POSITION TEXT     a copy says what it has on disk, and gets the newest
+//! GET                    → TEXT
+//! SET TEXT               → OK, when the sync has it, too
+//! PULL ID POSITION TEXT  → POSITION TEXT     a copy says what it has on disk, and gets the newest
 //! ```
 
 use std::{
@@ -164,6 +164,10 @@ impl Note {
 }
 
 impl Server {
+    fn note(&self) -> String {
+        format!("{} {}", self.position, self.text)
+    }
+
     fn save(&mut self, position: Position, text: &str) -> Result<()> {
         let new = self.file.with_extension("new");
         let write = || {
@@ -194,11 +198,13 @@ async fn answer(request: &str, shared: &Mutex<Server>) -> anyhow::Result<String>
     match (verb, &server.mode) {
         ("GET", Mode::Leads(_)) => Ok(server.text.clone()),
         ("PULL", Mode::Leads(_) | Mode::Follows(_)) => {
-            let (id, position) = rest.split_once(' ').context("no position")?;
-            server
-                .followers
-                .insert(InstanceId::parse(id)?, position.parse()?);
-            Ok(format!("{} {}", server.position, server.text))
+            let (id, its_note) = rest.split_once(' ').context("no position")?;
+            let position = server.position;
+            // At the same position, a copy may have the write of an earlier primary.
+            if its_note == server.note() {
+                server.followers.insert(InstanceId::parse(id)?, position);
+            }
+            Ok(server.note())
         }
         ("SET", Mode::Leads(Writes::With(_) | Writes::Alone)) => {
             let position = server.position + 1;
@@ -228,12 +234,11 @@ async fn pull(id: InstanceId, server: Arc<Mutex<Server>>) {
         // Held throughout, so that a promoted server confirms nothing more to its old primary.
         let mut server = server.lock().await;
         if let Mode::Follows(upstream) = server.mode.clone() {
-            let pulled = ask(&upstream, &format!("PULL {id} {}", server.position)).await;
-            server.is_attached = pulled
-                .and_then(|it| parse(&it))
-                .is_ok_and(|(position, text)| {
-                    position <= server.position || server.save(position, &text).is_ok()
-                });
+            let pulled = ask(&upstream, &format!("PULL {id} {}", server.note())).await;
+            server.is_attached = pulled.is_ok_and(|note| {
+                note == server.note()
+                    || parse(&note).is_ok_and(|(at, text)| server.save(at, &text).is_ok())
+            });
         }
     }
 }
@@ -263,3 +268,17 @@ fn parse(line: &str) -> anyhow::Result<(Position, String)> {
 const PAUSE: Duration = Duration::from_millis(10);
 const DEADLINE: Duration = Duration::from_secs(2);
 const MAX_BYTES: u64 = 1 << 20;
+
+#[tokio::test]
+async fn a_copy_confirms_no_write_with_another_one_at_the_same_position() -> anyhow::Result<()> {
+    let dirs = [tempfile::tempdir()?, tempfile::tempdir()?];
+    let primary = Note::open(dirs[0].path().to_owned()).await?;
+    let copy = Note::open(dirs[1].path().to_owned()).await?;
+    copy.server.lock().await.save(1, "never acknowledged")?;
+    primary.lead(&Writes::With(copy.id.clone())).await?;
+    copy.switch(Mode::Follows(primary.addr.to_string())).await?;
+    assert_eq!(ask(&primary.addr.to_string(), "SET kept").await?, "OK");
+    copy.lead(&Writes::Alone).await?;
+    assert_eq!(ask(&copy.addr.to_string(), "GET").await?, "kept");
+    Ok(())
+}

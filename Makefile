@@ -137,7 +137,7 @@ semver:
 	@$(ROCKSDB); cargo semver-checks --baseline-rev $(V0_1) $(addprefix -p ,$(or $(CRATE),$(V0_1_CRATES)))
 
 # These benches run our programs.
-RUNS_PROGRAMS = $(filter databases push,$(or $(BENCH),push))
+RUNS_PROGRAMS = $(filter databases host push,$(or $(BENCH),push))
 BENCHED = appliance benches controller dashboard distribution host
 bench:
 	@.ci/setup build demo containers crun runsc bench

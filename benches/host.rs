@@ -1,6 +1,6 @@
 //! How fast a host starts jobs, against the bare container runtime and Docker; and what 500 jobs cost it.
 //!
-//! `cargo bench -p flynn-benches --bench host`, as root; needs Debian's runc, tini, docker.io and busybox-static. Jobs start one
+//! `make bench BENCH=host`, as root; needs Debian's runc, tini, docker.io and busybox-static. Jobs start one
 //! at a time with pauses, as they do in life: the kernel moves processes into cgroups faster when it has just done so.
 #![allow(
     clippy::print_stderr,
@@ -22,23 +22,16 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use flynn_benches::{Docker, Metric, Report, version, workspace_root};
-use flynn_host::runtime::{
-    ContainerRuntime, ContainerSpec, Oci, Process,
-    process::{ProcessRuntime, shim},
-};
+use flynn_demo::testbed::bin_dir;
+use flynn_host::runtime::{ContainerRuntime, ContainerSpec, Oci, Process, process::ProcessRuntime};
 use flynn_sched::JobId;
 use tokio::time::Instant;
 
 const ROUNDS: usize = 21;
 const PAUSE: Duration = Duration::from_millis(200);
-/// The first argument of this program when it is the shim of a job.
-const SHIM: &str = "--job-shim";
 
 fn main() -> ExitCode {
     let mut args = env::args_os().skip(1).peekable();
-    if args.next_if(|arg| arg == SHIM).is_some() {
-        return shim::run(args);
-    }
     let result = match args.next_if(|arg| arg == agent::AGENT) {
         Some(_) => agent::run(args),
         None => bench(),
@@ -83,7 +76,7 @@ fn bench() -> Result<()> {
 }
 
 async fn starts(report: &mut Report, dir: &Path) -> Result<()> {
-    let job = Job::new(&dir.join("process"), processes(&dir.join("process"))?)?;
+    let job = Job::new(&dir.join("process"), processes(&dir.join("process")))?;
     let metrics = [Metric::lower("start of a job among processes", "ms")];
     report
         .alone(ROUNDS, &metrics, async || job.start().await)
@@ -92,7 +85,7 @@ async fn starts(report: &mut Report, dir: &Path) -> Result<()> {
     let docker = Docker::start(dir)?;
     for name in ["runc", "crun", "runsc"] {
         let dir = dir.join(name);
-        let containers = processes(&dir)?.in_containers(Oci::find(name, Vec::new())?);
+        let containers = processes(&dir).in_containers(Oci::find(name, Vec::new())?);
         let job = Job::new(&dir, containers)?;
         let metrics = [Metric::lower(
             format!("start of a job in a container by {name}"),
@@ -132,9 +125,10 @@ async fn starts(report: &mut Report, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-fn processes(dir: &Path) -> Result<ProcessRuntime> {
-    let shim = vec![env::current_exe()?.into(), SHIM.into()];
-    Ok(ProcessRuntime::new(dir.join("run"), shim))
+/// With the platform's shim. This program would start more slowly as one: it loads RocksDB.
+fn processes(dir: &Path) -> ProcessRuntime {
+    let shim = bin_dir().join("flynn-job-shim");
+    ProcessRuntime::new(dir.join("run"), vec![shim.into()])
 }
 
 fn docker_run(docker: &Docker) -> Result<Vec<f64>> {

@@ -43,7 +43,7 @@ pub(super) fn run(mut args: impl Iterator<Item = OsString>) -> Result<()> {
 
 async fn work(dir: &Path, runtime: &str) -> Result<()> {
     let dir = dir.join("agent");
-    let mut jobs = processes(&dir)?;
+    let mut jobs = processes(&dir);
     if runtime != "process" {
         jobs = jobs.in_containers(Oci::find(runtime, Vec::new())?);
     }

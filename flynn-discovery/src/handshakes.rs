@@ -1,6 +1,9 @@
 //! A bounded set of connections whose peers are not authenticated yet.
 
-use std::{collections::VecDeque, net::IpAddr};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    net::IpAddr,
+};
 
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -22,8 +25,8 @@ impl<T: Send + 'static> Handshakes<T> {
         }
     }
 
-    /// Begins a handshake with a peer at `address`. An address with over a quarter of the places makes room among its own, so
-    /// that it cannot push out the others.
+    /// Begins a handshake with a peer at `address`. If an address has over a quarter of the places, its oldest handshake
+    /// makes room, so that it cannot push out those of other addresses.
     pub(crate) fn spawn(
         &mut self,
         address: IpAddr,
@@ -35,9 +38,13 @@ impl<T: Send + 'static> Handshakes<T> {
             all.retain(|(_, handshake)| !handshake.is_finished());
         }
         if all.len() > self.most {
-            let mut own = (0..all.len()).filter(|at| all[*at].0 == address);
-            let oldest_own = own.next().filter(|_| own.count() >= self.most / 4);
-            if let Some((_, oldest)) = all.remove(oldest_own.unwrap_or(0)) {
+            let mut counts = BTreeMap::<_, usize>::new();
+            for (address, _) in &*all {
+                *counts.entry(*address).or_default() += 1;
+            }
+            let mut addresses = all.iter().map(|(address, _)| address);
+            let crowded = addresses.position(|address| counts[address] > self.most / 4);
+            if let Some((_, oldest)) = all.remove(crowded.unwrap_or(0)) {
                 oldest.abort();
             }
         }
@@ -68,6 +75,7 @@ mod tests {
         for _ in 0..100 {
             handshakes.spawn([10, 0, 0, 2].into(), async { false });
         }
+        handshakes.spawn([10, 0, 0, 3].into(), async { false });
         let mut ended = Vec::new();
         while let Some(is_first) = handshakes.next().await {
             ended.push(is_first);

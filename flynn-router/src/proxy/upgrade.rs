@@ -35,11 +35,19 @@ pub(super) async fn join(
     let activity = &Activity::new();
     match client {
         Downstream::H1(stream) => {
-            let client = Watched { stream, activity };
+            let client = Watched {
+                stream,
+                activity,
+                on_end: |_| {},
+            };
             carry(client, backend, from_client, from_backend, idle_timeout).await
         }
         Downstream::H2(stream) => {
-            let client = Watched { stream, activity };
+            let client = Watched {
+                stream,
+                activity,
+                on_end: |_| {},
+            };
             carry(client, backend, from_client, from_backend, idle_timeout).await
         }
     }
@@ -86,10 +94,17 @@ pub(super) async fn join_raw(
     // A clean end would make a cut-off stream look whole.
     let _ = (stream.set_zero_linger(), backend.set_zero_linger());
     let activity = &Activity::new();
-    let mut client = Watched { stream, activity };
+    // A whole stream gets no reset, which would discard its unsent bytes.
+    let on_end = |stream: &TcpStream| _ = set_socket_linger(stream, None);
+    let mut client = Watched {
+        stream,
+        activity,
+        on_end,
+    };
     let mut backend = Watched {
         stream: backend,
         activity: &Activity::new(),
+        on_end,
     };
     let copying =
         copy_bidirectional_with_sizes(&mut client, &mut backend, Buffer::LARGE, Buffer::LARGE);
@@ -100,17 +115,10 @@ pub(super) async fn join_raw(
             sleep(idle_timeout).await;
         }
     };
-    let copied = tokio::select! {
+    tokio::select! {
         copied = copying => copied,
         () = abandoned => Err(io::ErrorKind::TimedOut.into()),
-    };
-    // A whole stream gets no reset, which would discard its unsent bytes.
-    for side in [client, backend] {
-        if side.activity.is_shut_down.load(Ordering::Relaxed) {
-            let _ = set_socket_linger(&*side.stream, None);
-        }
     }
-    copied
 }
 
 /// The traffic of a connection so far.
@@ -133,6 +141,8 @@ impl Activity {
 struct Watched<'s, S> {
     stream: &'s mut S,
     activity: &'s Activity,
+    /// Called when the other side's end was passed on to it.
+    on_end: fn(&S),
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Watched<'_, S> {
@@ -166,6 +176,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<'_, S> {
         ready!(Pin::new(&mut *self.stream).poll_shutdown(context))?;
         self.activity.has_moved.store(true, Ordering::Relaxed);
         self.activity.is_shut_down.store(true, Ordering::Relaxed);
+        (self.on_end)(self.stream);
         Poll::Ready(Ok(()))
     }
 }

@@ -153,7 +153,7 @@ async fn a_reset_of_one_side_reaches_the_other_as_a_reset() {
 }
 
 #[tokio::test]
-async fn a_router_that_stops_resets_the_streams_that_it_cuts_off() {
+async fn a_router_that_stops_resets_only_the_streams_that_it_cuts_off() {
     let listener = TcpListener::bind((IP, 0)).await.unwrap();
     let port = free_port().await;
     let route = Route::tcp(port, service("db")).unwrap();
@@ -169,8 +169,16 @@ async fn a_router_that_stops_resets_the_streams_that_it_cuts_off() {
     let mut backend = Client::new(accepted.unwrap().0);
     client.send("half").await;
     within("the first bytes", backend.exactly(4)).await.unwrap();
+    // Most of this answer waits in the router's socket.
+    let slow = TcpSocket::new_v4().unwrap();
+    slow.set_recv_buffer_size(1024).unwrap();
+    let mut slow = slow.connect(SocketAddr::new(IP, port)).await.unwrap();
+    let accepted = within("the router's connection", listener.accept()).await;
+    accepted.unwrap().0.write_all(&[0; 8192]).await.unwrap();
     stage.stop();
     stage.ended().await;
+    let whole = within("the answer", slow.read_to_end(&mut Vec::new())).await;
+    assert_eq!(whole.unwrap(), 8192);
     for mut side in [client, backend] {
         let end = within("the reset", side.stream.read_u8()).await;
         assert_eq!(end.unwrap_err().kind(), ErrorKind::ConnectionReset);

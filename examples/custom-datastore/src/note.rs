@@ -53,6 +53,8 @@ struct Server {
     mode: Mode,
     /// The position that each copy has on its disk.
     followers: BTreeMap<InstanceId, Position>,
+    /// The note that each copy was sent last.
+    sent: BTreeMap<InstanceId, String>,
     is_attached: bool,
 }
 
@@ -158,6 +160,7 @@ impl Note {
         let mut server = self.server.lock().await;
         server.mode = mode;
         server.followers.clear();
+        server.sent.clear();
         server.is_attached = false;
         Ok(())
     }
@@ -199,12 +202,12 @@ async fn answer(request: &str, shared: &Mutex<Server>) -> anyhow::Result<String>
         ("GET", Mode::Leads(_)) => Ok(server.text.clone()),
         ("PULL", Mode::Leads(_) | Mode::Follows(_)) => {
             let (id, its_note) = rest.split_once(' ').context("no position")?;
-            let position = server.position;
+            let (id, note) = (InstanceId::parse(id)?, server.note());
             // At the same position, a copy may have the write of an earlier primary.
-            if its_note == server.note() {
-                server.followers.insert(InstanceId::parse(id)?, position);
+            if server.sent.insert(id.clone(), note.clone()).as_deref() == Some(its_note) {
+                server.followers.insert(id, parse(its_note)?.0);
             }
-            Ok(server.note())
+            Ok(note)
         }
         ("SET", Mode::Leads(Writes::With(_) | Writes::Alone)) => {
             let position = server.position + 1;

@@ -19,7 +19,7 @@ use axum::{
 use flynn_controller::{
     Platform,
     cli::config::{Cluster, Config},
-    model::{App, EventKind},
+    model::{App, EventKind, EventQuery},
 };
 use flynn_sched::{Cluster as _, ClusterState, Phase};
 use futures::future::join_all;
@@ -614,10 +614,14 @@ async fn a_command_that_cannot_be_done_says_what_to_type_instead() {
     }
     // A restart changes no count, whatever the bounds are.
     user.says("-a blog autoscale web --min 2").await;
-    let done = user.says("--json -a blog restart web").await;
-    // A count that was sent back could undo somebody's scale.
-    let done: serde_json::Value = serde_json::from_str(&done).unwrap();
-    assert_eq!(done["new_processes"], serde_json::json!({}));
+    user.says("-a blog restart web").await;
+    // A count that was sent back could undo somebody's scale. The command may print the autoscaler's request, which follows its own.
+    let events = world.store().events(&EventQuery::default()).await.unwrap();
+    let restart = events.iter().find(|it| it.data["restart"][0] == "web");
+    assert_eq!(
+        restart.unwrap().data["new_processes"],
+        serde_json::json!({})
+    );
 }
 
 #[tokio::test]

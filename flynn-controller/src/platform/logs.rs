@@ -56,8 +56,8 @@ const LEADER_DEADLINE: Duration = Duration::from_secs(30);
 /// The pause before a host is asked again for a followed log.
 const RECONNECT: Duration = Duration::from_secs(1);
 
-/// How many of a job's last lines explain a failure.
-const LAST_LINES: usize = 10;
+/// How many of a job's last lines explain a failure. Node.js prints its error above a dozen lines of stack and version.
+const LAST_LINES: usize = 20;
 
 /// How long they may be together.
 const LAST_LINES_BYTES: usize = 2048;

@@ -104,7 +104,7 @@ async fn a_failed_deployment_is_told_with_the_last_lines_of_its_job() {
             .await;
         let state = world.cluster.snapshot().await.unwrap();
         let job = state.jobs().next().unwrap();
-        for line in 1..=12 {
+        for line in 1..=22 {
             streams.write(job.id.as_str(), line, "stderr", &format!("line {line}"));
         }
         let crashed = JobStatus {
@@ -119,7 +119,7 @@ async fn a_failed_deployment_is_told_with_the_last_lines_of_its_job() {
     let (output, ()) = tokio::join!(change, fails);
     let told = String::from_utf8(output.stderr).unwrap();
     let why = "The release command failed: exited with status 1 after 0.2 s.";
-    let lines: Vec<String> = (3..=12).map(|line| format!("  | line {line}\n")).collect();
+    let lines: Vec<String> = (3..=22).map(|line| format!("  | line {line}\n")).collect();
     let lines = format!("The last lines it wrote:\n{}", lines.concat());
     assert!(told.contains(&lines) && told.contains(why), "{told}");
     let shown = user.says("-a blog deployment").await;

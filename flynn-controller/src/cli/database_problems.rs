@@ -10,7 +10,7 @@ use crate::{
     model::{App, Release, Resource, Time},
 };
 
-/// The problems of each database of the app that the release uses although it is removed, or with a former password.
+/// The problems of each database of the app that the release uses although it is removed, or whose password it lacks.
 pub(super) fn outdated_variables(
     app: &App,
     release: &Release,
@@ -18,8 +18,6 @@ pub(super) fn outdated_variables(
 ) -> Vec<Problem> {
     let problem = |database: &Resource| {
         let (version, name) = (release.name(), &database.name);
-        let mut renewed = release.env.clone();
-        database.update_password(&mut renewed);
         let (cause, verb) = match database.removed_at {
             Some(_) if database.is_used_by(release) => (
                 format!(
@@ -27,8 +25,14 @@ pub(super) fn outdated_variables(
                 ),
                 "restore",
             ),
-            // As after an interrupted rotation.
-            None if renewed != release.env => (
+            None if database.begun_rotation > database.rotations => (
+                format!(
+                    "A change of the password of {name} has not finished, so {version} may be locked out. If that command has ended, repeat it:"
+                ),
+                "rotate",
+            ),
+            // As after a rotation whose deployment has failed.
+            None if database.is_outdated_in(release) => (
                 format!(
                     "{version} has a former password of {name}, which no longer works. This deploys the new one:"
                 ),

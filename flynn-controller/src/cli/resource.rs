@@ -145,6 +145,7 @@ pub(super) async fn run(context: &Context, command: Option<ResourceCommand>) -> 
             resource.take_from(&mut release.env, &[]);
             release.env.retain(|name, _| !resource.env.contains_key(name));
         }
+        resource.update_release(release);
         resource.add_to(&mut release.env);
         Ok(())
     })
@@ -229,9 +230,7 @@ async fn rotate(context: &Context, client: &Client, resource: &Resource) -> Resu
         );
         let deployed = deploy_changed(client, app, |release| {
             let before = release.env.clone();
-            for env in release.envs_mut() {
-                resource.update_password(env);
-            }
+            resource.update_release(release);
             // The app may have the password only in secrets of its own. The controller changes those, but only in a new release.
             if release.env == before {
                 let rotation = format!("{} {}", resource.id, resource.rotations.unwrap_or(0));

@@ -50,6 +50,9 @@ pub struct Resource {
     /// The number of its last password. Each rotation raises it, and so may the restore of a cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rotations: Option<u32>,
+    /// The number of the last rotation that was begun. While it is higher than `rotations`, the password may have stopped working.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub begun_rotation: Option<u32>,
     /// Its variables before the last changes of the password. Earlier releases have them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub former_envs: Vec<Env>,
@@ -155,6 +158,22 @@ impl Resource {
                 !(is_its && present == value)
             });
         }
+    }
+
+    /// Replaces its former passwords in the variables of a release and of its process types.
+    pub fn update_release(&self, release: &mut Release) {
+        for env in release.envs_mut() {
+            self.update_password(env);
+        }
+    }
+
+    /// Would [`update_release`](Self::update_release) change the release?
+    pub(crate) fn is_outdated_in(&self, release: &Release) -> bool {
+        release.envs().any(|env| {
+            let mut renewed = env.clone();
+            self.update_password(&mut renewed);
+            renewed != *env
+        })
     }
 
     /// Replaces its former passwords in an app's variables, also inside of URLs that people have written themselves.

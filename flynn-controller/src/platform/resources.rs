@@ -91,7 +91,7 @@ impl Platform {
             .await
     }
 
-    /// Changes the password of a database. Its apps need a release with the new variables: see [`Resource::update_password`].
+    /// Changes the password of a database. Its apps need a release with the new variables: see [`Resource::update_release`].
     ///
     /// # Errors
     ///
@@ -107,13 +107,23 @@ impl Platform {
         let turn = self.admit_rotation(&resource).await?;
         let number = resource.rotations.unwrap_or(0) + 1;
         let platform = self.clone();
-        // A rotation that stops halfway locks the apps out, and leaves no record that says so.
+        // A rotation that stops halfway locks the apps out.
         run_to_end(async move {
             let _turn = turn;
             let rotation = Rotation { number };
-            let mut changed: Database = platform
+            // So that `flynn doctor` can say so, if this controller dies.
+            let unaudited = platform.store.unaudited();
+            let begin = |it: &mut Resource| it.begun_rotation = Some(number);
+            unaudited.change_resource(&resource, "", &begin).await?;
+            let changed: Result<Database> = platform
                 .ask_provider(&provider, &resource, "rotate", &rotation, CREATION_DEADLINE)
-                .await?;
+                .await;
+            let is_refusal = |error: &Error| !matches!(error, Error::Unavailable { .. });
+            if changed.as_ref().is_err_and(is_refusal) {
+                let undo = |it: &mut Resource| it.begun_rotation = resource.begun_rotation;
+                unaudited.change_resource(&resource, "", &undo).await?;
+            }
+            let mut changed = changed?;
             platform
                 .seal_passwords(&resource.id, &mut changed.env)
                 .await?;

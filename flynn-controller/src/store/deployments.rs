@@ -164,17 +164,15 @@ impl Store {
         let Some(current) = current.filter(|_| checks.has_command || checks.has_canary) else {
             return Ok(checks);
         };
-        let databases = self.resources().await?;
-        let with_new_passwords = |release: &Release| {
-            let mut env = release.env.clone();
-            for database in databases.iter().filter(|it| it.is_of(&app.id)) {
-                database.update_password(&mut env);
-            }
-            env
-        };
-        let renewed = with_new_passwords(current);
-        if renewed == current.env || with_new_passwords(release) != release.env {
+        let mut databases = self.resources().await?;
+        databases.retain(|it| it.is_of(&app.id));
+        let is_outdated = |release| databases.iter().any(|it| it.is_outdated_in(release));
+        if !is_outdated(current) || is_outdated(release) {
             return Ok(checks);
+        }
+        let mut renewed = current.env.clone();
+        for database in &databases {
+            database.update_password(&mut renewed);
         }
         // The release brings a new password to jobs that have lost their database, so it is urgent, too. If nothing else changes,
         // its command has run already, and a failure of it would only keep the app locked out.

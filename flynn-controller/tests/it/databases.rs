@@ -116,6 +116,9 @@ async fn rotate(
     if all.loses_next_answer.swap(false, Ordering::SeqCst) {
         return broken_answer();
     }
+    if all.refuses.load(Ordering::SeqCst) {
+        return Failure::validation("number", "is not wanted now").into_response();
+    }
     let url = format!("postgres://:password-{}@databases", rotation.number);
     let env = [("DATABASE_URL", &*url)].into();
     all.rotated.notify_one();

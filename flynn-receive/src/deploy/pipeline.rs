@@ -589,7 +589,7 @@ fn choose_database<'r>(databases: &[&'r Resource], release: &Release) -> Option<
 /// Adds the variables of a database. A release that uses it already only gets the present password: its user has chosen the variables.
 fn give_database(database: &Resource, release: &mut Release) {
     if database.is_used_by(release) {
-        database.update_password(&mut release.env);
+        database.update_release(release);
     } else {
         database.add_to(&mut release.env);
     }

@@ -103,8 +103,8 @@ impl Rollback {
     pub fn new(app: &App, current: &Release, old: &Release, all: &[Resource]) -> Self {
         let (mut release, mut warnings, name) = (old.clone(), Vec::new(), old.name());
         let (databases, others): (Vec<_>, Vec<_>) = all.iter().partition(|it| it.is_of(&app.id));
-        for env in release.envs_mut() {
-            databases.iter().for_each(|it| it.update_password(env));
+        for database in &databases {
+            database.update_release(&mut release);
         }
         if release.envs().ne(old.envs()) {
             release.id.clear();

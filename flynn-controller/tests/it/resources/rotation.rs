@@ -1,6 +1,9 @@
 //! New passwords for databases.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use flynn_controller::{
     Error,
@@ -145,6 +148,12 @@ async fn a_new_password_reaches_the_variables_of_a_process_type() {
         assert_ne!(renewed.env, release.env);
         assert_eq!(renewed.processes["web"].env, renewed.env, "{command}");
     }
+    // As after a rotation whose deployment has failed.
+    let interrupted = platform.rotate_resource("postgres", "shop-postgres");
+    interrupted.await.unwrap();
+    user.says("-a shop resource attach shop-postgres").await;
+    let renewed = current().await;
+    assert_eq!(renewed.processes["web"].env, renewed.env);
 }
 
 #[tokio::test]
@@ -195,6 +204,34 @@ async fn an_app_that_an_interrupted_rotation_left_behind_is_explained() {
     user.says(remedy).await;
     let said = user.says("-a shop explain").await;
     assert!(!said.contains(remedy), "{said}");
+}
+
+#[tokio::test]
+async fn a_rotation_whose_new_password_was_not_recorded_is_explained() {
+    let databases = Arc::new(Databases::default());
+    let mut world = world_with(&databases).await;
+    let _controller = world.controller();
+    let user = world.user().await;
+    user.says("-a shop resource add postgres").await;
+    let rotate = async || {
+        world
+            .platform
+            .rotate_resource("postgres", "shop-postgres")
+            .await
+    };
+    let remedy = "-a shop resource rotate shop-postgres";
+    let is_advised = async || user.says("-a shop explain").await.contains(remedy);
+
+    databases.refuses.store(true, Ordering::SeqCst);
+    rotate().await.unwrap_err();
+    assert!(!is_advised().await);
+
+    databases.refuses.store(false, Ordering::SeqCst);
+    databases.loses_next_answer.store(true, Ordering::SeqCst);
+    rotate().await.unwrap_err();
+    assert!(is_advised().await);
+    user.says(remedy).await;
+    assert!(!is_advised().await);
 }
 
 #[tokio::test]

@@ -31,7 +31,7 @@ pub(crate) async fn check(url: &str) -> Result<String> {
     // Servers inside a network speak plain HTTP, or have no certificate that curl accepts: they never see a request.
     if uri.scheme_str() != Some("https") {
         return Err(Error::refused(format!(
-            "{server} would be asked without HTTPS: use https://, or ask an operator to do this"
+            "{server} would be asked without HTTPS: name a server that has it"
         )));
     }
     let port = server.port_u16().unwrap_or(443);

@@ -298,8 +298,11 @@ fn skip_rotations(op: &mut Op) {
         && key.as_str().starts_with(RESOURCES)
         && let Ok(Value::Object(mut resource)) = serde_json::from_slice(value)
     {
-        let number = resource.get("rotations").and_then(Value::as_u64);
-        let number = number.max(Some(Time::now().as_millis() / 60_000));
+        let [done, begun] = ["rotations", "begun_rotation"].map(|it| resource.get(it)?.as_u64());
+        let number = done.unwrap_or(0).max(Time::now().as_millis() / 60_000);
+        if begun > done {
+            resource.insert("begun_rotation".to_owned(), (number + 1).into());
+        }
         resource.insert("rotations".to_owned(), number.into());
         *value = Value::Object(resource).to_string().into();
     }
@@ -655,12 +658,14 @@ mod tests {
     #[test]
     fn a_rotation_after_a_restore_repeats_no_password() {
         let key = Key::parse(format!("{RESOURCES}shop")).unwrap();
-        let (first, _) = in_turn(vec![vec![Op::put(key, r#"{"rotations":1}"#)]], &[]);
+        let unfinished = Op::put(key, r#"{"rotations":1,"begun_rotation":2}"#);
+        let (first, _) = in_turn(vec![vec![unfinished]], &[]);
         let Op::Put { value, .. } = &first[0][0] else {
             panic!("{first:?}");
         };
         let resource: Value = serde_json::from_slice(value).unwrap();
         assert!(resource["rotations"].as_u64() > Some(1_000_000));
+        assert!(resource["begun_rotation"].as_u64() > resource["rotations"].as_u64());
     }
 
     #[test]

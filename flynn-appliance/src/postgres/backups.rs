@@ -349,7 +349,7 @@ async fn read(path: &Path) -> Result<Vec<u8>> {
 async fn until_log_has_grown(server: &Connection, bytes: u64) {
     let mut first = None;
     loop {
-        let sum = server.ask("SELECT sum(size) FROM pg_ls_waldir()").await;
+        let sum = server.ask(super::data_dir::LOG_SIZE).await;
         if let Some(size) = sum.ok().and_then(|it| it.parse::<u64>().ok())
             && size > *first.get_or_insert(size) + bytes
         {

@@ -22,7 +22,17 @@ use crate::{
     user_files,
 };
 
-const LOG_SIZE: &str = "SELECT sum(size) FROM pg_ls_waldir()";
+pub(super) const LOG_SIZE: &str = "SELECT sum(size) FROM pg_ls_waldir()";
+
+/// Takes `pg_logical_emit_message` from apps. It writes a record of any size, whose replay takes that size twice. Beyond the limit
+/// of memory, no copy could follow, and no server recover from a crash or a backup.
+///
+/// All databases are made from `template0`, also by restores and upgrades. Dumps leave out rights that `pg_init_privs` has: an
+/// owner could not load them. `pg_upgrade` expects all rows of `template0` to be frozen.
+const FORBID_MESSAGES: &str = "\
+    UPDATE pg_proc SET proacl = ARRAY[makeaclitem(proowner, proowner, 'EXECUTE', false)] WHERE proname = 'pg_logical_emit_message'
+    INSERT INTO pg_init_privs SELECT oid, tableoid, 0, 'i', proacl FROM pg_proc WHERE proname = 'pg_logical_emit_message'
+    VACUUM FREEZE pg_proc, pg_init_privs";
 
 impl Postgres {
     /// Fails on a full disk. A rewind or a copy would fail too, but only after it has forced a checkpoint on the primary.
@@ -71,9 +81,14 @@ impl Postgres {
         let Ok(pid) = text.lines().next().unwrap_or_default().parse::<i32>() else {
             return remove(&lock);
         };
-        let holder = fs::read_to_string(format!("/proc/{}/comm", pid.unsigned_abs()));
-        match holder.as_deref().map(str::trim) {
-            Err(_) | Ok("postgres" | "postmaster") => Ok(()),
+        let holder = format!("/proc/{}", pid.unsigned_abs());
+        let name = fs::read_to_string(format!("{holder}/comm"));
+        // A server works in its data directory. Without the right to look, only its name tells.
+        let dirs = [format!("{holder}/cwd").into(), self.data()].map(fs::canonicalize);
+        let works_elsewhere = matches!(dirs, [Ok(its), Ok(ours)] if its != ours);
+        match name.as_deref().map(str::trim) {
+            Err(_) => Ok(()),
+            Ok("postgres" | "postmaster") if !works_elsewhere => Ok(()),
             Ok(_) => remove(&lock),
         }
     }
@@ -261,19 +276,33 @@ impl Postgres {
         ];
         let made = self.runner.run(program, args).await;
         remove(&password)?;
-        made
+        made?;
+        let server = program.with_file_name("postgres");
+        self.run_alone(&server, new, "template0", FORBID_MESSAGES)
+            .await
     }
 
     /// Closes the members' database in the data `new`, before any server listens.
     pub(super) async fn keep_users_out(&self, new: &Path) -> Result<()> {
-        let args = [
-            "-c".to_owned(),
-            r#"echo "$2" | "$0" --single -D "$1" -c exit_on_error=on postgres"#.to_owned(),
-            self.program("postgres")?.display().to_string(),
-            new.display().to_string(),
-            KEEP_USERS_OUT.to_owned(),
-        ];
-        self.runner.run(Path::new("sh"), args).await
+        let server = self.program("postgres")?;
+        self.run_alone(&server, new, "postgres", KEEP_USERS_OUT)
+            .await
+    }
+
+    /// Runs `statements`, one on each line, in single-user mode.
+    async fn run_alone(
+        &self,
+        server: &Path,
+        data: &Path,
+        database: &str,
+        statements: &str,
+    ) -> Result<()> {
+        let script = r#"echo "$3" | "$0" --single -D "$1" -c exit_on_error=on "$2""#;
+        let [server, data] = [server, data].map(|path| path.display().to_string());
+        let args = ["-c", script, &server, &data, database, statements];
+        self.runner
+            .run(Path::new("sh"), args.map(str::to_owned))
+            .await
     }
 
     fn remove_data(&self) -> Result<()> {

@@ -688,7 +688,10 @@ async fn a_server_starts_with_any_lock_file_that_a_power_cut_leaves() {
     let (left, owner) = (fs::read_to_string(&lock), fs::metadata(&lock));
     let (left, owner) = (left.unwrap(), owner.unwrap().uid());
     server.stop(Stop::AtOnce).await.unwrap();
-    let mut other = tokio::process::Command::new("sleep");
+    // Such as a server of Debian's own cluster.
+    let program = dir.path().join("postgres");
+    std::os::unix::fs::symlink("/bin/sleep", &program).unwrap();
+    let mut other = tokio::process::Command::new(program);
     let other = other.arg("60").uid(owner).kill_on_drop(true).spawn();
     let (other, (_, rest)) = (other.unwrap(), left.split_once('\n').unwrap());
     let reused = format!("{}\n{rest}", other.id().unwrap());

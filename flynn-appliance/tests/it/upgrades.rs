@@ -144,6 +144,7 @@ async fn an_upgrade_loses_no_write_also_when_it_fails_or_its_primary_dies() {
 
     let all = log_in(&hosts, checker.last().unwrap().0).await;
     assert_eq!(properties(&all).await, old_properties);
+    check_no_app_writes_messages(&all).await;
     let texts = all.query_one("SELECT it FROM texts", &[]).await.unwrap();
     assert_eq!(texts.get::<_, Vec<Option<&str>>>(0), [Some("¥"), None]);
 
@@ -185,8 +186,15 @@ async fn a_superuser_runs_the_code_of_apps_only_if_they_are_trusted() {
     upgrade.await.unwrap().unwrap();
     let is_upgraded = |status: &Status| can_upgrade(status) == 0;
     hosts.wait_for("three upgraded members", is_upgraded).await;
-    primary(&hosts, &checker).await;
+    let all = log_in(&hosts, primary(&hosts, &checker).await).await;
+    check_no_app_writes_messages(&all).await;
     checker.check(0).await;
+}
+
+async fn check_no_app_writes_messages(all: &Client) {
+    let may = "SELECT bool_or(has_function_privilege('shop', oid, 'EXECUTE')) FROM pg_proc \
+               WHERE proname = 'pg_logical_emit_message'";
+    assert!(!all.query_one(may, &[]).await.unwrap().get::<_, bool>(0));
 }
 
 #[tokio::test(flavor = "multi_thread")]

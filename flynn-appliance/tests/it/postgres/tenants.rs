@@ -47,6 +47,28 @@ async fn a_client_that_takes_all_locks_or_too_much_memory_ends_no_other_connecti
     member.shutdown().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn no_app_writes_log_that_is_too_large_to_be_replayed() {
+    let dir = directory();
+    let server = Postgres::new(dir.path().join("1"), address(211, 1), Secret::new(SECRET));
+    let server = server.unwrap().with_memory_per_connection(100 << 20);
+    server.create().await.unwrap();
+    server.lead(&Writes::Alone).await.unwrap();
+    let addr = server.addr().to_string();
+    create_shop(&addr).await;
+    let app = client(&addr, "shop", "x").await.unwrap();
+    // It takes its size once, and twice in a replay. A constant would be copied.
+    let large =
+        "SELECT pg_logical_emit_message(false, '', repeat('x', 60000000 + (random() * 0)::int))";
+    let written = app.batch_execute(large).await;
+    app.batch_execute("CREATE TABLE sales ()").await.unwrap();
+    server.stop(Stop::AtOnce).await.unwrap();
+    let led = timeout(DEADLINE, server.lead(&Writes::Alone)).await;
+    led.expect("the server starts again").unwrap();
+    let error = written.unwrap_err();
+    assert_eq!(error.code(), Some(&SqlState::INSUFFICIENT_PRIVILEGE));
+}
+
 /// As the migration of a deployment that is cancelled.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_statement_of_a_killed_client_ends_and_frees_its_locks() {

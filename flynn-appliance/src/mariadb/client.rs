@@ -67,6 +67,8 @@ impl Databases for MariadbDatabases {
         let (user, password) = (identifier(user), hash(password.expose()));
         // In this order: a user who is logged in can change the password again.
         for statement in [
+            // Without a sync, this waits before anything has changed.
+            "FLUSH HOSTS".to_owned(),
             format!("ALTER USER {user} ACCOUNT LOCK"),
             format!("KILL HARD CONNECTION USER {user}"),
             format!("ALTER USER {user} IDENTIFIED BY PASSWORD '{password}' ACCOUNT UNLOCK"),

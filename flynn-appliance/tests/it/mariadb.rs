@@ -4,7 +4,9 @@ pub(crate) mod hostile;
 
 use std::{collections::VecDeque, fs, path::Path, time::Duration};
 
-use flynn_appliance::{Datastore, Link, Mariadb, Stop, cluster::Writes};
+use flynn_appliance::{
+    Databases as _, Datastore, Link, Mariadb, MariadbDatabases, Stop, cluster::Writes,
+};
 use flynn_discovery::{InstanceId, http::Secret};
 use mysql_async::{Conn, OptsBuilder, Row, prelude::Queryable as _};
 use tokio::{
@@ -256,6 +258,25 @@ async fn a_primary_of_mariadb_that_is_stopped_while_it_changes_its_sync_acknowle
     };
     let (written, ()) = tokio::join!(shop.query_drop("SET PASSWORD = PASSWORD('new')"), stop);
     assert!(written.is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_of_the_password_that_finds_no_sync_leaves_the_old_one_working() {
+    let dir = directory();
+    let primary = server(dir.path(), 210, 1);
+    primary.create().await.unwrap();
+    primary.lead(&Writes::Alone).await.unwrap();
+    Kind::Mariadb.create(&address(&primary)).await.unwrap();
+    primary.lead(&Writes::Refused).await.unwrap();
+    let databases = MariadbDatabases::new(Secret::new(SECRET));
+    let (addr, new) = (primary.addr().to_string(), Secret::new("new"));
+    tokio::select! {
+        changed = databases.set_password(&addr, "shop", &new) => panic!("{changed:?}"),
+        () = until_session(&primary, "%semi-sync ACK%") => {}
+    }
+    primary.lead(&Writes::Alone).await.unwrap();
+    let shop = log_in(&primary, "shop", Some("the password of the shop"));
+    shop.await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -177,12 +177,15 @@ async fn write(commands: &Pipeline, primary: &mut MultiplexedConnection) -> Redi
     Ok(())
 }
 
-/// A server's major and minor version.
-async fn version(server: &mut MultiplexedConnection) -> RedisResult<Vec<u32>> {
+/// A server's major and minor version of Redis, and of Valkey. All versions of Valkey call themselves Redis 7.2.
+async fn version(server: &mut MultiplexedConnection) -> RedisResult<[Vec<u32>; 2]> {
     let info: String = cmd("INFO").arg("server").query_async(server).await?;
-    let version = fields(&info).remove("redis_version").unwrap_or_default();
-    let numbers = version.split('.').take(2);
-    Ok(numbers.filter_map(|it| it.parse().ok()).collect())
+    let mut fields = fields(&info);
+    Ok(["redis_version", "valkey_version"].map(|name| {
+        let version = fields.remove(name).unwrap_or_default();
+        let numbers = version.split('.').take(2);
+        numbers.filter_map(|it| it.parse().ok()).collect()
+    }))
 }
 
 #[async_trait]

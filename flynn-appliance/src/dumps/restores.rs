@@ -52,6 +52,22 @@ struct Undo {
     why_earlier: Option<String>,
 }
 
+impl Archive {
+    /// Gives up an interrupted restore of a database. Call it before the database is removed: a member would make it again.
+    ///
+    /// # Errors
+    ///
+    /// When the store does not answer.
+    pub async fn give_up_restore(&self, database: &str) -> Result<()> {
+        if is_recorded(self, database).await?
+            && let Some(record) = read(self, &name_of(database)).await?
+        {
+            end(self, &record).await?;
+        }
+        Ok(())
+    }
+}
+
 /// See [`Backups::restore_at`](crate::Backups::restore_at).
 pub(super) async fn restore_at(
     server: &impl Dump,

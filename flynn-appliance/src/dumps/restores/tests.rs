@@ -311,6 +311,17 @@ async fn a_record_that_comes_back_after_the_end_of_its_restore_restores_nothing(
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_restore_that_was_given_up_does_not_bring_its_database_back() {
+    let (server, _dir, _alone) = fake().await;
+    let (archive, name) = (&server.archive, name_of("shop"));
+    archive.give_up_restore("shop").await.unwrap();
+    archive.put(&name, INTERRUPTED.to_vec()).await.unwrap();
+    archive.give_up_restore("shop").await.unwrap();
+    finish(&server, archive, "primary").await.unwrap();
+    assert_eq!(server.sends.load(Ordering::Relaxed), 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_restore_whose_primary_has_stopped_changes_nothing_and_says_to_try_again() {
     let (server, _dir, _alone) = fake().await;
     let refused = server.restore_at("stopped", "shop", FIRST).await;

@@ -187,7 +187,10 @@ impl Databases for Shared {
 
     async fn remove(&self, name: &str) -> Result<(), Failure> {
         self.on_primary(|addr| {
-            async move { self.databases.remove(&addr, name, name).await }.boxed()
+            Box::pin(async move {
+                self.cluster.archive.give_up_restore(name).await?;
+                self.databases.remove(&addr, name, name).await
+            })
         })
         .await
     }

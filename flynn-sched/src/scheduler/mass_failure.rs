@@ -18,10 +18,18 @@ impl MassFailure {
     /// A host that had returned before the last of the others was missed does not count: hosts that go and come one after
     /// the other are being restarted, not cut off, and the jobs of the next one must not wait.
     pub(super) fn check(cell: &ClusterState, now_ms: u64) -> Option<Self> {
-        let last = cell
-            .lost_hosts()
-            .filter_map(|host| host.lost_since_ms)
-            .max()?;
+        let losses = cell.lost_hosts().filter_map(|host| host.lost_since_ms);
+        let mut losses: Vec<u64> = losses.collect();
+        losses.sort_unstable_by(|a, b| b.cmp(a));
+        // One for each second, so that thousands of lost hosts do not each cause a walk over all hosts.
+        losses.dedup_by_key(|ms| *ms / 1000);
+        // A later loss must not end the wait for the earlier ones.
+        let mut losses = losses.into_iter();
+        losses.find_map(|last| Self::around(last, cell, now_ms))
+    }
+
+    /// The mass failure around the loss of a host at the time `last`.
+    fn around(last: u64, cell: &ClusterState, now_ms: u64) -> Option<Self> {
         let until_ms = last.saturating_add(millis(ServiceScheduler::SUSPENSION_GRACE));
         if now_ms >= until_ms {
             return None;
@@ -36,7 +44,7 @@ impl MassFailure {
                 .or_else(|| host.returned_from_ms.filter(|_| host.joined_ms >= last));
             let has_vanished = gone_ms.is_some_and(|ms| together.contains(&ms));
             vanished += usize::from(has_vanished);
-            of += usize::from(has_vanished || host.lost_since_ms.is_none());
+            of += usize::from(has_vanished || host.lost_since_ms.is_none_or(|ms| ms > last));
         }
         (vanished >= 2 && vanished * 2 > of).then_some(Self {
             vanished,

@@ -255,6 +255,22 @@ fn when_most_hosts_vanish_at_once_nothing_is_done_until_they_return() {
 }
 
 #[test]
+fn one_more_lost_host_does_not_end_the_wait_for_the_others() {
+    let cell = cell(1, &["a", "b", "c", "d", "e"]);
+    cell.put_group(service("g", 5));
+    run(&cell, SECOND);
+    for id in ["a", "b", "c"] {
+        cell.lose(&host_id(id));
+    }
+    run(&cell, ServiceScheduler::SUSPENSION_WINDOW + 2 * SECOND);
+    cell.lose(&host_id("d"));
+    run(&cell, 10 * SECOND);
+    assert_eq!(cell.counters().started, 5);
+    run(&cell, 10 * SECOND);
+    assert_eq!(up(&cell.state()), spread([("e", 5)]));
+}
+
+#[test]
 fn a_host_that_is_lost_after_another_has_returned_is_replaced_without_the_longer_grace() {
     let cell = cell(1, &["a", "b", "c"]);
     cell.put_group(service("g", 3));

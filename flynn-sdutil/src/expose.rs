@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, str::FromStr};
 
 use flynn_discovery::{Registry, ServiceEvent, ServiceName};
 use futures::{
-    StreamExt,
+    FutureExt as _, StreamExt,
     stream::{self, BoxStream},
 };
 
@@ -127,6 +127,10 @@ impl Leaders {
     /// Waits until all have leaders; gives their addresses by variable. Cancel safe.
     async fn complete(&mut self) -> Result<Vec<(String, String)>> {
         loop {
+            // Leaders may have come and gone while the program stopped.
+            while let Some(changed) = self.change().now_or_never() {
+                changed?;
+            }
             let env: Option<Vec<_>> = self
                 .dependencies
                 .iter()

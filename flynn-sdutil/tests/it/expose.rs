@@ -74,6 +74,32 @@ async fn a_program_that_does_not_end_is_killed() {
 }
 
 #[tokio::test]
+async fn a_program_does_not_start_with_a_leader_that_came_and_went_while_it_stopped() {
+    let discovery = Discovery::start().await;
+    let dir = tempfile::tempdir().unwrap();
+    let [started, stopping, go] = ["started", "stopping", "go"].map(|it| dir.path().join(it));
+    let script = format!(
+        "trap 'echo > {}; until [ -e {} ]; do sleep 0.05; done; exit' TERM; echo $www > {}; while :; do sleep 0.05; done",
+        stopping.display(),
+        go.display(),
+        started.display()
+    );
+    let sdutil = discovery.sdutil(&["expose", "-d", "www", "sh", "-c", &script]);
+    let first = register(&discovery, "www", "w1").await;
+    file(&started).await;
+    fs::remove_file(&started).unwrap();
+    first.deregister().await.unwrap();
+    file(&stopping).await;
+    let second = register(&discovery, "www", "w2").await;
+    let _third = register(&discovery, "www", "w3").await;
+    second.deregister().await.unwrap();
+    fs::write(go, "").unwrap();
+    assert_eq!(file(&started).await, "w3:80\n");
+    sdutil.signal(Signal::SIGTERM);
+    sdutil.outcome().await;
+}
+
+#[tokio::test]
 async fn a_program_that_ends_by_itself_ends_expose_with_its_status() {
     let discovery = Discovery::start().await;
     let _www = register(&discovery, "www", "w1").await;

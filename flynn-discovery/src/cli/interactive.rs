@@ -73,7 +73,13 @@ async fn converse<E>(
 ) -> Result<ExitCode> {
     let input = async {
         loop {
-            if send(user.next().await?).await.is_err() {
+            let sent = send(user.next().await?);
+            let sent = tokio::select! {
+                biased;
+                sent = sent => sent,
+                () = user.gives_up() => bail!("stopped by a signal; the remote program reads no input, and may still run"),
+            };
+            if sent.is_err() {
                 // The output says why.
                 std::future::pending::<()>().await;
             }
@@ -190,6 +196,16 @@ impl User {
         }
     }
 
+    /// Ends at a signal, but not at once: while the remote program reads, the signal is passed on behind the input.
+    async fn gives_up(&mut self) {
+        sleep(STALLED).await;
+        tokio::select! {
+            _ = self.interrupt.recv() => {}
+            _ = self.terminate.recv() => {}
+            () = received(&mut self.hang_up) => {}
+        }
+    }
+
     /// Resets the terminal after a program that ended abruptly: leaves the alternate screen, shows the cursor, turns
     /// mouse reports off, and begins a new line.
     fn clear_up(&self) {
@@ -216,6 +232,8 @@ async fn received(signal: &mut Option<Signal>) {
 }
 
 const MAX_INPUT: usize = 16 * 1024;
+/// The remote program counts as not reading when one piece of input takes so long.
+const STALLED: Duration = Duration::from_secs(3);
 const RETRY: Duration = Duration::from_millis(20);
 /// Escape sequences of xterm and compatible terminals.
 const CLEAR_UP: &[u8] = b"\x1b[?47l\x1b[?25h\x1b[?1000;1002;1003;1006;2004l\x1b[0m\r\n\x1b[J";

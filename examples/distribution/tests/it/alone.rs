@@ -16,6 +16,10 @@ use flynn_discovery::{
     Backend as _,
     backend::{Key, Op},
 };
+use rustix::{
+    event::{PollFd, PollFlags, Timespec, poll},
+    process::{Pid, Signal, kill_process},
+};
 use serde_json::{Value, json};
 
 use crate::{
@@ -177,6 +181,7 @@ fn hosts_keep_a_service_up_without_any_program_of_a_platform() -> Result<()> {
     says(&said(on_host(&["log", "web"]).output()?)?, &["serving two"])?;
     let word = ["exec", "web", "--", "sh", "-c", "echo $WORD"];
     says(&said(on_host(&word).output()?)?, &["two"])?;
+    interrupt_deaf_command(on_host(&["exec", "web", "--", "sleep", "1000"]))?;
     says(
         &said(on_host(&["stop", "web"]).output()?)?,
         &["web has ended"],
@@ -371,4 +376,28 @@ fn a_second_daemon_in_one_directory_is_refused(cluster: &Cluster) -> Result<()> 
         &cluster.flynn_host(0, &["daemon"]).output()?,
         &["another daemon"],
     )
+}
+
+/// Ctrl-C ends `command`, although the remote program reads none of its input.
+fn interrupt_deaf_command(mut command: Command) -> Result<()> {
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()?;
+    let mut input = child.stdin.take().context("piped")?;
+    // More than our pipe holds, so the command has connected.
+    input.write_all(&vec![0; 128 << 10])?;
+    let second = Timespec {
+        tv_sec: 1,
+        tv_nsec: 0,
+    };
+    while poll(&mut [PollFd::new(&input, PollFlags::OUT)], Some(&second))? > 0 {
+        input.write_all(&[0; 4096])?;
+    }
+    kill_process(Pid::from_child(&child), Signal::INT)?;
+    let ended = eventually("the command to end", || {
+        child.try_wait()?.context("it runs")
+    });
+    child.kill()?;
+    ended.map(drop)
 }

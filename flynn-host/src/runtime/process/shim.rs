@@ -39,7 +39,7 @@ use super::{
     identity::{Identity, processes},
     limits::{Applied, Lack},
     output::Output,
-    protocol::{EXIT, Listening, READY, SHIM, SOCKET, SPEC, read, reserve, write},
+    protocol::{EXIT, JOB, Listening, READY, SHIM, SOCKET, SPEC, read, reserve, write},
 };
 use crate::runtime::{
     ContainerSpec, ExitStatus, Started,
@@ -100,6 +100,7 @@ fn supervise(dir: &Path, shared: Vec<PathBuf>) -> Result<(), String> {
             .map_err(failed("enter the job's network"))?;
     }
     limit_ports(&spec).map_err(|e| format!("could not limit the job to its ports: {e}"))?;
+    reserve(here, JOB).map_err(failed("reserve space for the job's identity"))?;
     reserve(here, EXIT).map_err(failed("reserve space for the exit status"))?;
     let listener = UnixListener::bind(SOCKET).map_err(failed("listen"))?;
     let output = Output::open(spec.log.as_ref(), spec.waits_for_readers)

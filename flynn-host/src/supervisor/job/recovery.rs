@@ -37,10 +37,12 @@ impl JobState {
             }
             _ => {
                 let was_lost = state.status.started_at_ms.is_some();
+                // The shim of a created container may have been starting its command.
+                let may_have_run = was_lost || container == Some(ContainerState::Created);
                 let then = if state.status.phase.is_final() || state.is_stopping {
                     state.set_final(Phase::Done);
                     Then::End
-                } else if was_lost && state.job.spec.restart == RestartPolicy::Never {
+                } else if may_have_run && state.job.spec.restart == RestartPolicy::Never {
                     state.status.phase = Phase::Failed;
                     state.status.error = Some(LOST.to_owned());
                     Then::End

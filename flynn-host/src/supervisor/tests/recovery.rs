@@ -125,3 +125,21 @@ fn a_container_runs_on_while_neither_the_host_nor_the_cell_can_read_its_job() {
     let gone = [Command::Delete(id("a"), 0), Command::Forget(id("a"))];
     assert_eq!(commands, gone);
 }
+
+#[test]
+fn a_job_that_runs_once_is_not_repeated_if_the_daemon_died_during_its_start() {
+    let mut before = Fixture::new();
+    before.at(0, Event::Assigned(vec![job("a", never())]));
+    let commands = before.at(0, Event::Prepared(id("a"), 1, endpoint(0)));
+    let Command::Remember(record) = &commands[0] else {
+        panic!("{commands:?}");
+    };
+    let survivor = Survivor {
+        id: id("a"),
+        record: Some((**record).clone()),
+        container: Some(ContainerState::Created),
+    };
+    let mut f = Fixture::new();
+    let commands = f.at(0, Event::Recovered(vec![survivor]));
+    assert_eq!(reported(&commands)[0].0, Phase::Failed);
+}

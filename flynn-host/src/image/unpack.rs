@@ -256,7 +256,9 @@ impl<'a> Unpacker<'a> {
                     return self.copy_from_below(&source, &path);
                 }
                 let source = self.root.join(source);
-                let Some(found) = found.ok().filter(Metadata::is_file) else {
+                // `hard_link` does not follow a symbolic link.
+                let may_link = |it: &Metadata| it.is_file() || is_layer && it.is_symlink();
+                let Some(found) = found.ok().filter(may_link) else {
                     let shown = shown.display();
                     return refuse(format!("{shown} links to what is no file within it"));
                 };

@@ -241,6 +241,20 @@ fn absolute_names_in_a_layer_begin_at_its_root() {
     }
 }
 
+#[test]
+fn a_hard_link_to_a_symbolic_link_in_a_layer_is_not_followed() {
+    if !rustix::process::geteuid().is_root() {
+        return; // nobody else may give files to the users of images
+    }
+    let f = fixture();
+    let layer = archive(&[
+        ("soft", EntryType::Symlink, "/etc/passwd"),
+        ("hard", EntryType::Link, "soft"),
+    ]);
+    unpack_over(&*layer, &f.root, UnpackLimits::default(), Owner::Image, &[]).unwrap();
+    assert!(f.root.join("hard").is_symlink());
+}
+
 #[tokio::test]
 async fn all_layers_of_an_image_share_one_limit() {
     if !rustix::process::geteuid().is_root() {

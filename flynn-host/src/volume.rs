@@ -7,9 +7,11 @@ use std::{
     io,
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use flynn_sched::spec::Volume;
+use parking_lot::Mutex;
 
 use crate::{Error, Result, error::blocking, tree};
 
@@ -17,12 +19,17 @@ use crate::{Error, Result, error::blocking, tree};
 #[derive(Debug, Clone)]
 pub(crate) struct Volumes {
     dir: PathBuf,
+    /// Held while an owner's directory is made and still empty, and while it is removed.
+    owners: Arc<Mutex<()>>,
 }
 
 impl Volumes {
     /// Volumes below `dir`.
     pub(crate) fn new(dir: impl Into<PathBuf>) -> Self {
-        Self { dir: dir.into() }
+        Self {
+            dir: dir.into(),
+            owners: Arc::default(),
+        }
     }
 
     fn path(&self, volume: &Volume) -> Result<PathBuf> {
@@ -49,7 +56,9 @@ impl Volumes {
             return Ok(path);
         }
         let path = self.path(volume)?;
+        let owners = Arc::clone(&self.owners);
         blocking(move || {
+            let _owners = owners.lock();
             create_owner(&path)?;
             create(&path, 0o700)?;
             Ok(path)
@@ -60,8 +69,10 @@ impl Volumes {
     /// Deletes a volume and what it holds. Deleting an absent one succeeds.
     pub(crate) async fn remove(&self, volume: &Volume) -> Result<()> {
         let path = self.path(volume)?;
+        let owners = Arc::clone(&self.owners);
         blocking(move || {
             let removed = remove_at_once(&path);
+            let _owners = owners.lock();
             // The owner's directory goes with its last volume.
             let _ = path.parent().map(fs::remove_dir);
             removed.map_err(|e| Error::file("remove", path, e))
@@ -80,7 +91,9 @@ impl Volumes {
     /// Turns the volume `from` into `to`, at once and durably. Fails if `to` has content.
     pub(crate) async fn rename(&self, from: &Volume, to: &Volume) -> Result<()> {
         let (from, to) = (self.path(from)?, self.path(to)?);
+        let owners = Arc::clone(&self.owners);
         blocking(move || {
+            let _owners = owners.lock();
             create_owner(&to)?;
             let renamed = fs::rename(&from, &to).and_then(|()| sync_parent(&to));
             let _ = from.parent().map(fs::remove_dir);
@@ -122,9 +135,29 @@ fn sync_parent(dir: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::fd::AsRawFd as _;
+    use std::os::{fd::AsRawFd as _, unix::fs::MetadataExt as _};
 
     use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_volume_is_reachable_although_another_of_its_owner_was_removed_meanwhile() {
+        let dir = tempfile::tempdir().unwrap();
+        let volumes = Volumes::new(dir.path());
+        for owner in (0..100).map(|it| format!("app{it}")) {
+            let (new, old) = (volume(&owner, "new"), volume(&owner, "old"));
+            let removals = async {
+                loop {
+                    volumes.remove(&old).await.unwrap();
+                }
+            };
+            tokio::select! {
+                opened = volumes.open(&new) => drop(opened.unwrap()),
+                () = removals => {}
+            }
+            let mode = fs::metadata(dir.path().join(owner)).unwrap().mode();
+            assert_eq!(mode & 0o777, 0o711);
+        }
+    }
 
     fn volume(owner: &str, name: &str) -> Volume {
         Volume {

@@ -366,7 +366,8 @@ impl ContainerRuntime for DockerRuntime {
     }
 
     async fn usage(&self, id: &JobId) -> Result<Usage> {
-        let (engine, name) = (self.engine().await?, self.container(id));
+        // Not `connect`, as in `ping`: each scrape of the metrics asks for all jobs.
+        let (engine, name) = (open(&self.socket, TIMEOUT_SECONDS)?, self.container(id));
         // Not the engine's statistics: Debian 12's engine gives them only once a second, which is too slow for callers.
         let inspected = engine.inspect_container(&name, None::<InspectContainerOptions>);
         let container = inspected.await.map_err(|error| match status(&error) {

@@ -6,7 +6,10 @@ use std::{
     ffi::OsStr,
     fs::{self, File},
     io::{self, BufRead as _, BufReader, Read as _},
-    os::unix::{ffi::OsStrExt as _, fs::symlink},
+    os::unix::{
+        ffi::OsStrExt as _,
+        fs::{MetadataExt as _, symlink},
+    },
     path::{Path, PathBuf},
 };
 
@@ -108,7 +111,7 @@ fn found(path: &Path) -> Vec<PathBuf> {
 }
 
 /// Copies a file or directory of this machine into the last of `layers`, unless one of them has it. The targets of links and the
-/// libraries of programs are copied too. Missing files are skipped.
+/// libraries of programs are copied too. Files that are missing, or that not everybody may read, are skipped.
 fn copy(path: &Path, layers: &[&Path]) -> io::Result<()> {
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
         return Ok(());
@@ -120,6 +123,9 @@ fn copy(path: &Path, layers: &[&Path]) -> io::Result<()> {
     let Ok(kind) = fs::symlink_metadata(&path).map(|it| it.file_type()) else {
         return Ok(());
     };
+    if !is_public(&path) {
+        return Ok(());
+    }
     if kind.is_dir() {
         for entry in fs::read_dir(&path)? {
             let entry = entry?.path();
@@ -149,6 +155,12 @@ fn copy(path: &Path, layers: &[&Path]) -> io::Result<()> {
         copy_libraries(&to, layers)?;
     }
     Ok(())
+}
+
+/// May every user of this machine read it? Operators keep private keys in `/etc/ssl/certs`, too.
+fn is_public(path: &Path) -> bool {
+    let allows = |path, bit| fs::symlink_metadata(path).is_ok_and(|it| it.mode() & bit != 0);
+    allows(path, 0o004) && path.ancestors().skip(1).all(|dir| allows(dir, 0o001))
 }
 
 /// Copies the libraries that a program or library names.
@@ -263,7 +275,7 @@ const LEFT_OUT: &[&str] = &["config-3", "ct.sym", "jmods", "src.zip"];
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write as _;
+    use std::{io::Write as _, os::unix::fs::PermissionsExt as _};
 
     use super::*;
 
@@ -305,6 +317,25 @@ mod tests {
         for program in ["local/bin/node", "bin/node", "bin/flynn-receive"] {
             assert!(!below.join("usr").join(program).exists(), "{program}");
         }
+    }
+
+    #[test]
+    fn only_files_that_everybody_may_read_are_copied() {
+        let dir = tempfile::tempdir().unwrap();
+        let [certs, private, layer] = ["certs", "private", "layer"].map(|it| dir.path().join(it));
+        for (dir, mode) in [(dir.path(), 0o755), (&certs, 0o755), (&private, 0o710)] {
+            fs::create_dir_all(dir).unwrap();
+            fs::set_permissions(dir, fs::Permissions::from_mode(mode)).unwrap();
+        }
+        let files = [certs.join("ca"), certs.join("key"), private.join("key")];
+        for (file, mode) in files.iter().zip([0o644, 0o600, 0o644]) {
+            fs::write(file, "").unwrap();
+            fs::set_permissions(file, fs::Permissions::from_mode(mode)).unwrap();
+        }
+        symlink(&files[2], certs.join("link")).unwrap();
+        copy(&certs, &[&layer]).unwrap();
+        let copied = files.map(|it| layer.join(it.strip_prefix("/").unwrap()).exists());
+        assert_eq!(copied, [true, false, false]);
     }
 
     #[test]

@@ -206,7 +206,8 @@ impl Pushes {
         }
     }
 
-    /// Waits for the hook, deploys the push, and answers the hook. Cancels `over` if the push does not arrive in time, or fills the disk.
+    /// Waits for the hook, deploys the push, and answers the hook. Cancels `over` if the push does not arrive in time, fills the disk,
+    /// or its pusher loses the role.
     async fn answer_hook(
         &self,
         mut hook: Hook,
@@ -221,6 +222,11 @@ impl Pushes {
                 return;
             }
             () = over.cancelled() => return,
+            () = turn.pusher.until_refused(&turn.app) => {
+                info!(app = turn.app.name, "the pusher has lost the role");
+                over.cancel();
+                return;
+            }
             () = sleep(UPLOAD_TIMEOUT) => {
                 info!(app = turn.app.name, "the push did not arrive in time");
                 over.cancel();

@@ -1,10 +1,13 @@
 //! Who deploys, and with which rights.
 
+use std::time::Duration;
+
 use flynn_controller::{
     http::{Client, ClientError},
     model::{App, Key, Push, Role},
 };
 use http::StatusCode;
+use tokio::time::sleep;
 
 use crate::{Error, Result};
 
@@ -55,6 +58,27 @@ impl Pusher {
         self.ask(&app.id, Some(what))
             .await
             .map_err(|error| self.refusal(&app.name, error))
+    }
+
+    /// Ends when the pusher is no developer of the app any more. An upload that is held back would keep the app's turn for an hour.
+    pub(crate) async fn until_refused(&self, app: &App) {
+        const INTERVAL: Duration = Duration::from_secs(5);
+        let refusals = [
+            StatusCode::UNAUTHORIZED,
+            StatusCode::FORBIDDEN,
+            StatusCode::NOT_FOUND,
+        ];
+        loop {
+            sleep(INTERVAL).await;
+            let status = self
+                .ask(&app.id, None)
+                .await
+                .err()
+                .and_then(|it| it.status());
+            if status.is_some_and(|it| refusals.contains(&it)) {
+                return;
+            }
+        }
     }
 
     /// Asks the controller. The audit log gets `what`, and each refusal.

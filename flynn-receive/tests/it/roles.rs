@@ -215,6 +215,27 @@ async fn a_push_that_is_held_back_gets_no_rights_from_the_next_app_with_its_name
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_push_that_is_held_back_gives_up_its_turn_with_its_account() {
+    let mut tiny = Tiny::new().await;
+    let token = person(&mut tiny, "bob", Role::Developer, "tiny").await;
+    let request = "POST /tiny.git/git-receive-pack";
+    let _held = hold_back(tiny.checkout.http, request, &token, b"0000").await;
+    person(&mut tiny, "ann", Role::Developer, "tiny").await;
+    tiny.push().await.refused().shows("under way");
+    tiny.town.client.delete_account("bob").await.unwrap();
+    let url = format!(
+        "http://any:{}@{}/tiny.git",
+        crate::town::ALICE,
+        tiny.checkout.http
+    );
+    eventually("the turn is free", async || {
+        tiny.checkout.git(&["push", &url, "main"]).await;
+        tiny.release().await.is_some()
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_manifest_that_is_held_back_does_not_outlive_its_account() {
     let mut tiny = Tiny::new().await;
     let token = person(&mut tiny, "bob", Role::Developer, "tiny").await;

@@ -65,19 +65,28 @@ pub(crate) async fn fetch(
 }
 
 /// Stores `dir` as the cache `name`, unless its digest is still `was`.
+///
+/// # Errors
+///
+/// Only if the cache [`is_off`]: the stored one is not trusted then, and the next build would use it.
 pub(crate) async fn keep(
     blobs: &dyn BlobStore,
     name: &BlobName,
     dir: &Path,
     scratch: &Path,
     was: Option<Digest>,
+    app_env: &BTreeMap<String, String>,
     console: &Console,
-) {
+) -> Result<()> {
     if let Err(error) = store(blobs, name, dir, scratch, was, MAX_CACHE_BYTES).await {
+        if is_off(app_env) && !matches!(error, Error::TooLarge { .. }) {
+            return Err(error);
+        }
         let why =
             format!("       The next build may be slower, because the cache is not kept: {error}");
         console.line(why).await;
     }
+    Ok(())
 }
 
 /// Empties a cache that has outgrown `limit`. Most tools only add to theirs, so the stored one would outgrow it in each build.
@@ -145,12 +154,43 @@ mod tests {
 
         let name = name_of("app").unwrap();
         let (console, _written) = Console::new();
-        keep(&blobs, &name, &from, scratch, None, &console).await;
+        keep(
+            &blobs,
+            &name,
+            &from,
+            scratch,
+            None,
+            &BTreeMap::new(),
+            &console,
+        )
+        .await
+        .unwrap();
         fetch(&blobs, &name, &to, scratch).await.unwrap();
         for path in ["objects", "objects/main.o"] {
             assert!(time_of(&to.join(path)) < pushed, "{path}");
         }
         assert_eq!(time_of(&source), pushed);
+    }
+
+    #[tokio::test]
+    async fn only_a_cache_that_is_off_must_be_replaced() {
+        let [scratch, dir, store] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+        let blobs = FsBlobStore::open(store.path()).await.unwrap();
+        drop(store);
+        let (name, (console, _written)) = (name_of("app").unwrap(), Console::new());
+        for value in ["on", "off"] {
+            let env = [("BUILD_CACHE".to_owned(), value.to_owned())].into();
+            let kept = keep(
+                &blobs,
+                &name,
+                dir.path(),
+                scratch.path(),
+                None,
+                &env,
+                &console,
+            );
+            assert_eq!(kept.await.is_err(), value == "off");
+        }
     }
 
     #[tokio::test]

@@ -61,7 +61,7 @@ impl BuildRunner for LocalBuildRunner {
         let slug = scratch.join("slug.tgz");
         let built = Build::new(&order.source, &cache_dir, scratch, self.env.clone())
             .with_buildpacks(self.buildpacks.clone())
-            .with_app_env(app_env)
+            .with_app_env(app_env.clone())
             .run(&slug, console, cancel)
             .await?;
         built.upload(&*self.blobs, &slug).await?;
@@ -71,9 +71,10 @@ impl BuildRunner for LocalBuildRunner {
             &cache_dir,
             scratch,
             kept,
+            &app_env,
             console,
         )
-        .await;
+        .await?;
         Ok(Product::Slug(built))
     }
 }

@@ -196,9 +196,10 @@ async fn build(
         &cache_dir,
         scratch.path(),
         kept,
+        &order.app_env,
         console,
     )
-    .await;
+    .await?;
     Ok(JobReport::Built(built))
 }
 

@@ -99,6 +99,15 @@ impl ImageBuild<'_> {
         let registries = registries(&lines, values, &own.addr);
         fs::write(self.scratch.join(REGISTRIES), registries).map_err(failed())?;
 
+        let mut secrets = secrets(&lines);
+        secrets.retain(|name| self.app_env.contains_key(*name));
+        // Where the Dockerfile asks for a variable, the app's value wins against the host's, unless buildah needs that.
+        let mut asked = self.app_env.clone();
+        asked.retain(|name, _| {
+            let is_asked = given.iter().chain(&secrets).any(|it| it == name);
+            is_asked && !["PATH", "HOME"].contains(&&**name)
+        });
+
         let repository = format!("{}/{}", own.addr, app.name);
         let image = format!("{repository}:{DEPLOYED}");
         let buildah = async |verb: &str, args: &[&str]| {
@@ -108,6 +117,7 @@ impl ImageBuild<'_> {
                 // Where `--build-arg` and `--secret` find them.
                 .envs(self.app_env)
                 .envs(self.env)
+                .envs(&asked)
                 .env("CONTAINERS_REGISTRIES_CONF", self.scratch.join(REGISTRIES))
                 .env("REGISTRY_AUTH_FILE", &own.logins)
                 .env("TMPDIR", self.scratch)
@@ -160,10 +170,11 @@ impl ImageBuild<'_> {
             args.push(format!("--cache-from={repository}"));
         }
         args.extend(given.iter().map(|name| format!("--build-arg={name}")));
-        let secrets = secrets(&lines)
-            .into_iter()
-            .filter(|name| self.app_env.contains_key(*name));
-        args.extend(secrets.map(|name| format!("--secret=id={name},env={name}")));
+        args.extend(
+            secrets
+                .iter()
+                .map(|name| format!("--secret=id={name},env={name}")),
+        );
         let args: Vec<&str> = args.iter().map(String::as_str).chain(["."]).collect();
         buildah("build", &args).await?;
         self.launcher.console.line("-----> Storing the image").await;

@@ -46,7 +46,7 @@ pub async fn run(controller: &Client, blobs: &dyn BlobStore, shutdown: impl Futu
 /// files until it is purged, and so does an app whose record is damaged.
 ///
 /// While an app runs a release whose record or artifact is lost, any slug or image may be in use. Then only old releases, caches and
-/// tags are deleted, and the log names the app.
+/// tags are deleted, and the log names the app. While a tag or a manifest cannot be read, all images and tags stay.
 ///
 /// # Errors
 ///
@@ -141,9 +141,15 @@ pub async fn collect(
             unlisted.insert(id);
         }
     }
+    let mut are_images_known = true;
+    let mut keep_images = |error: Error| {
+        warn!(%error, "a tag or an image cannot be read, so all images stay");
+        are_images_known = false;
+    };
     for app in app_ids.union(&unlisted) {
         needed.insert(cache::name_of(app)?.to_string());
-        for (tag, image) in registry::tags(blobs, app).await? {
+        let tags = registry::tags(blobs, app).await;
+        for (tag, image) in tags.map_err(&mut keep_images).unwrap_or_default() {
             if registry::is_step(&tag) && stale.contains(tag.as_str()) {
                 continue;
             }
@@ -169,7 +175,8 @@ pub async fn collect(
         needed.extend(artifact.uri.strip_prefix("blob:").map(str::to_owned));
         images.extend(artifact.image_digest().map(Digest::parse).transpose()?);
     }
-    for digest in registry::parts_of(blobs, images).await? {
+    let parts = registry::parts_of(blobs, images).await;
+    for digest in parts.map_err(keep_images).unwrap_or_default() {
         needed.insert(registry::part(digest)?.to_string());
     }
     // A controller that knows no app has probably lost its data.
@@ -181,6 +188,7 @@ pub async fn collect(
         let name = blob.name.as_str();
         let (kind, rest) = name.split_once('/').unwrap_or_default();
         let is_needed = match kind {
+            IMAGES | LINKS | TAGS if !are_images_known => true,
             CACHES | TAGS => needed.contains(name),
             _ if !is_use_known => true,
             LINKS => rest.split_once('/').is_some_and(|(app, digest)| {

@@ -166,6 +166,28 @@ async fn an_app_whose_record_is_damaged_keeps_its_tags_and_their_images() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_tag_keeps_all_images_but_no_slug() {
+    let controller = with_unreadable_apps(Router::new()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let blobs = FsBlobStore::open(dir.path()).await.unwrap();
+    let names = ["images/any", "tags/damaged/v1", "slugs/unused"];
+    for name in names {
+        let name = BlobName::parse(name).unwrap();
+        let put = blobs.put(&name, body_of("bytes"), PutOptions::new());
+        put.await.unwrap();
+    }
+    let tag = dir.path().join("blobs/tags%damaged%v1");
+    let mut bytes = std::fs::read(&tag).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    std::fs::write(tag, bytes).unwrap();
+
+    collect(&controller, &blobs, Duration::ZERO).await.unwrap();
+    let left = blobs.list(ListOptions::default()).await.unwrap().blobs;
+    let left: Vec<_> = left.iter().map(|blob| blob.name.as_str()).collect();
+    assert_eq!(left, names[..2]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_image_keeps_its_layers_when_another_names_its_manifest_as_a_layer() {
     let town = Town::new().await;
     let put = async |name: String, text: String| {

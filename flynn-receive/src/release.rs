@@ -56,7 +56,13 @@ pub(crate) fn next_image_release(
 ///
 /// An image never chooses a port of the hosts: whoever pushes it may have more rights than whoever wrote it.
 fn follow_port(release: &mut Release, current: Option<&Release>, image: &Image) {
-    let Some(exposed) = image.port else { return };
+    let Some(exposed) = image.port else {
+        // The port stays, and still counts as an image's choice.
+        if let Some(earlier) = current.and_then(|it| it.meta.get(EXPOSED)) {
+            release.meta.insert(EXPOSED.to_owned(), earlier.clone());
+        }
+        return;
+    };
     release.meta.insert(EXPOSED.to_owned(), exposed.to_string());
     let web = release.processes.get_mut("web");
     let web = web.filter(|web| !web.host_network);
@@ -402,21 +408,40 @@ mod tests {
         assert_eq!(release.processes["worker"].args, ["./work"]);
     }
 
-    #[test]
-    fn an_image_does_not_choose_a_port_of_the_hosts() {
-        let image = |port| Image {
+    fn image(port: Option<u16>) -> Image {
+        Image {
             name: "shop".to_owned(),
             digest: Digest::of(b""),
-            port: Some(port),
+            port,
             volumes: Vec::new(),
             processes: ProcessTypes::default(),
-        };
-        let mut first = next_image_release("id", "shop", None, &image(8080), "a");
+        }
+    }
+
+    #[test]
+    fn an_image_does_not_choose_a_port_of_the_hosts() {
+        let mut first = next_image_release("id", "shop", None, &image(Some(8080)), "a");
         for (host_network, port) in [(false, 22), (true, 8080)] {
             first.processes.get_mut("web").unwrap().host_network = host_network;
-            let next = next_image_release("id", "shop", Some(&first), &image(22), "b");
+            let next = next_image_release("id", "shop", Some(&first), &image(Some(22)), "b");
             assert_eq!(next.processes["web"].ports[0].port, port);
         }
+    }
+
+    #[test]
+    fn the_port_follows_the_images_also_after_one_that_exposes_none() {
+        let mut release = None;
+        for port in [Some(80), None, Some(8080)] {
+            let image = image(port);
+            release = Some(next_image_release(
+                "id",
+                "shop",
+                release.as_ref(),
+                &image,
+                "a",
+            ));
+        }
+        assert_eq!(release.unwrap().processes["web"].ports[0].port, 8080);
     }
 
     #[test]

@@ -65,6 +65,22 @@ impl Platform {
         Ok(())
     }
 
+    /// Refuses a new certificate for a wildcard around the platform's domain. Routers show it for all apps without their own.
+    pub(super) fn check_certificate(&self, route: &Route, present: &Route) -> Result<()> {
+        let [new, old] = [route, present].map(|it| it.rule.as_http()?.certificate.as_ref());
+        let platform = self.default_route_domain.as_deref().unwrap_or_default();
+        let Ok(apps) = Domain::parse(format!("*.{platform}")) else {
+            return Ok(());
+        };
+        match domain_of(route) {
+            Some(domain) if new.is_some() && new != old && covers(domain, &apps) => {
+                let what = format!("the certificate of {domain} serves other apps, too");
+                self.require_for(&what, Role::Developer, &Place::CLUSTER)
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Refuses a route of a deleted app if another team has added an overlapping domain since the deletion, whoever asks: that team
     /// found the domain free. Below the platform's domain, names are given out with the apps.
     pub(super) async fn check_still_free(

@@ -309,6 +309,7 @@ impl Platform {
         if !route.rule.collides(&present.rule) {
             return Err(Error::missing(format_args!("route {id} of {}", route.rule)));
         }
+        self.check_certificate(&route, &present)?;
         self.prepare_auto_tls(&mut route, Some(&present)).await?;
         route.parent_ref.clone_from(&present.parent_ref);
         route.created_at = present.created_at;

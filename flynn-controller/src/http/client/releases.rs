@@ -7,7 +7,7 @@ use flynn_sched::shell_word;
 
 use super::{Answer, Client};
 use crate::{
-    model::{App, Deployment, Env, NewDeployment, ProcessType, Release, Resource},
+    model::{App, Deployment, Env, NewDeployment, ProcessType, Release, Resource, Role},
     secret,
 };
 
@@ -46,8 +46,14 @@ impl Client {
             match self.begin_deployment(&app, &release).await {
                 Ok(deployment) => return Ok((release, Some(deployment))),
                 Err(error @ ClientError::Status { .. }) => {
-                    // The release was made only for this deployment.
-                    let _ = self.delete_release(&app.id, &release.id).await;
+                    // The release was made only for this deployment. A refusal to delete it would go into the audit log.
+                    if self
+                        .role(&app.id)
+                        .await
+                        .is_ok_and(|it| it >= Role::Operator)
+                    {
+                        let _ = self.delete_release(&app.id, &release.id).await;
+                    }
                     if !error.is_conflict() || attempt == MAX_ATTEMPTS {
                         return Err(error.into());
                     }

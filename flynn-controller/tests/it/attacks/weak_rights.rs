@@ -7,9 +7,10 @@ use axum::{
     response::IntoResponse as _,
 };
 use flynn_controller::model::{
-    App, AuditQuery, Grant, NewDeployment, NewExec, NewJob, Place, Role,
+    App, AuditQuery, Grant, NewCertificate, NewDeployment, NewExec, NewJob, NewRoute, Place,
+    PrivatePem, Role,
 };
-use flynn_discovery::http::Failure;
+use flynn_discovery::http::{ClientError, Failure};
 use flynn_sched::JobId;
 use serde_json::json;
 
@@ -147,4 +148,54 @@ async fn each_audit_record_counts_as_a_change_of_the_day_also_if_the_client_hang
     let more = format!("POST /apps {}", " ".repeat(34 << 12));
     let (_, refused) = scene.send(key, &more).await;
     assert!(refused.contains("within a day"), "{refused}");
+}
+
+#[tokio::test]
+async fn the_holder_of_a_wildcard_does_not_choose_the_certificate_of_other_apps() {
+    let people = People::new().await;
+    let scene = Scene::new(&people).await;
+    let (admin, developer) = (scene.client(KEY), scene.client(people.token("developer")));
+    for (domain, covers_others) in [
+        ("*.example.com", true),
+        ("*.crimson-shop.example.com", false),
+        ("*.shop.test", false),
+    ] {
+        let mut new = NewRoute::http(domain, "crimson-shop-web");
+        let route = admin.create_route("crimson-shop", &new).await.unwrap();
+        let names = [domain, "*.example.com"].map(str::to_owned);
+        let pair = rcgen::generate_simple_self_signed(names).unwrap();
+        new.certificate = Some(NewCertificate {
+            cert: pair.cert.pem(),
+            key: PrivatePem(pair.signing_key.serialize_pem()),
+        });
+        let updated = developer
+            .update_route("crimson-shop", &route.id, &new)
+            .await;
+        assert_eq!(updated.is_err(), covers_others, "{domain}: {updated:?}");
+        // Other changes leave the certificate as it is.
+        for client in [&admin, &developer] {
+            let updated = client.update_route("crimson-shop", &route.id, &new);
+            updated.await.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_change_that_must_wait_for_a_deployment_is_not_audited_as_a_forbidden_deletion() {
+    let people = People::new().await;
+    let scene = Scene::new(&people).await;
+    let developer = scene.client(people.token("developer"));
+    let other = &scene.names["other_release"];
+    let under_way = scene.world.platform.deploy("crimson-shop", other);
+    under_way.await.unwrap();
+    let app = developer.app("crimson-shop").await.unwrap();
+    let change = developer.begin_change(app, |release| {
+        release.env.insert("A".to_owned(), "1".to_owned());
+        Ok::<_, ClientError>(())
+    });
+    let error = change.await.unwrap_err();
+    assert!(error.to_string().contains("in progress"), "{error}");
+    let records = scene.client(KEY).audit(&AuditQuery::default()).await;
+    let records = json!(records.unwrap()).to_string();
+    assert!(!records.contains("DELETE"), "{records}");
 }

@@ -44,10 +44,10 @@ const MAX_READ_BYTES: usize = 16 << 20;
 /// How many bytes of text are shown of the past of all jobs. They stay in memory until the client has read them.
 const MAX_SHOWN_BYTES: usize = 8 << 20;
 
-/// How many lines of a job's past are looked through for those that were written while its log was opened.
-const CATCH_UP_LINES: usize = 1000;
+/// Before a job is followed, at least so many of its lines are read. If even more have the time of the last one, some are repeated.
+const BOOKMARK_LINES: usize = 1000;
 
-/// The most lines of a job that are shown late, after a connection to its host was made again.
+/// The most lines of a job that are shown late: those from before a connection to its host was made, or made again.
 const MISSED_LINES: usize = 10_000;
 
 /// How long it may take until a controller leads again.
@@ -114,7 +114,7 @@ impl Platform {
             let (streams, mut past) = (Arc::clone(&streams), options(&query, &app.id, job));
             if query.follow {
                 // The bookmark must know all lines that come again, also those that are not shown.
-                past.lines = past.lines.map(|lines| lines.max(CATCH_UP_LINES));
+                past.lines = past.lines.map(|lines| lines.max(BOOKMARK_LINES));
             }
             // A frozen host keeps the connection open.
             let lost = until_lost(Arc::clone(&self.cluster), host.id.clone());
@@ -292,10 +292,11 @@ impl Follow {
         let (platform, streams) = (self.platform.clone(), Arc::clone(&self.streams));
         let query = Arc::clone(&self.query);
         let mut options = LogOptions {
-            lines: Some(CATCH_UP_LINES),
+            lines: Some(MISSED_LINES),
             follow: true,
             ..options(&query, &self.app, &job)
         };
+        options.search.since = shown.time.or(options.search.since);
         let share = platform.log_shares.of(self.team.as_deref(), &job).followed;
         let followed = async move {
             let mut job = platform.with_name(job).await;
@@ -322,7 +323,6 @@ impl Follow {
                 Some(host) => open(&*streams, &host, job.clone(), &options).await,
                 None => stream::empty().boxed(),
             };
-            options.lines = Some(MISSED_LINES);
             options.search.since = query.since.or(since);
             shown.rewind();
             let followed = FollowedJob {

@@ -59,3 +59,24 @@ async fn a_team_follows_a_bounded_number_of_logs_at_one_host() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_slow_reader_gets_the_lines_that_were_written_before_its_follow_began() {
+    let world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    world.blog(1).await;
+    let streams = Arc::new(FakeStreams::new());
+    let platform = world.platform_with(Arc::<FakeStreams>::clone(&streams));
+    let job = platform.jobs("blog").await.unwrap().remove(0).uuid;
+    streams.write(&job, 1, "stdout", "past");
+    let query = LogQuery {
+        follow: true,
+        ..LogQuery::default()
+    };
+    let lines = platform.log("blog", query).await.unwrap();
+    for number in 0..1500 {
+        streams.write(&job, 2 + number, "stdout", &number.to_string());
+    }
+    let first = lines.take(2).map(|line| line.unwrap().msg);
+    assert_eq!(first.collect::<Vec<_>>().await, ["past", "0"]);
+}

@@ -46,7 +46,7 @@ mod routes;
 mod secrets;
 mod tokens;
 mod volumes;
-pub(crate) mod webhook_login;
+mod webhook_login;
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 

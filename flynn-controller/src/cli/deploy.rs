@@ -25,10 +25,7 @@ use super::{
     context::{Context, behind_routers, git, git_command, read_password},
     output::{line, note},
 };
-use crate::{
-    http::attach::{self, FromJob},
-    platform::webhook_login::with_hidden_login,
-};
+use crate::http::attach::{self, FromJob};
 
 /// Sends a directory to be built, and shows what the build writes.
 pub(super) async fn deploy(
@@ -136,10 +133,6 @@ pub(super) async fn webhook(context: &Context, command: Option<WebhookCommand>) 
         app.name
     );
     webhook["url"] = url.into();
-    // Older controllers do not hide the login.
-    if let Some(hidden) = webhook["repository"].as_str().and_then(with_hidden_login) {
-        webhook["repository"] = hidden.into();
-    }
     context.format.print(&webhook, |webhook| {
         let text = |name: &str| webhook[name].as_str().unwrap_or_default();
         let shown = [

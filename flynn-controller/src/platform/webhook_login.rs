@@ -74,7 +74,7 @@ pub(super) fn identity(webhook: &str) -> Value {
 }
 
 /// A URL with `***` for its login; `None` if it has no login.
-pub(crate) fn with_hidden_login(url: &str) -> Option<String> {
+fn with_hidden_login(url: &str) -> Option<String> {
     let (scheme, rest) = url.split_once("://")?;
     let at = rest.split('/').next()?.rfind('@')?;
     Some(format!("{scheme}://{HIDDEN}{}", &rest[at..]))

@@ -293,9 +293,13 @@ pub(crate) fn group(
         GroupKind::Service { count }
     };
     let mut spec = process_spec(app, release, artifacts, name, process);
-    if !process.omni && !app.is_system() {
-        // The volumes that the release names are among the app's, unless somebody has removed them.
-        spec.volumes = volumes_of(volumes, name).collect();
+    if !process.omni {
+        // The app's own volumes replace those that the release names. Formations from earlier versions may have only the named
+        // ones.
+        let own: Vec<_> = volumes_of(volumes, name).collect();
+        spec.volumes
+            .retain(|named| own.iter().all(|own| own.path != named.path));
+        spec.volumes.extend(own);
     }
     if let Some(at) = formation.restarted.get(name) {
         // A changed spec makes the scheduler replace the jobs.

@@ -121,8 +121,9 @@ fn a_process_type_becomes_a_group_with_all_a_host_needs() {
         ("blog-web", None)
     );
     assert!(service.check.is_some(), "health gates deployments");
-    // The release names one, but the app has none there: it was removed.
-    assert_eq!(spec.volumes, []);
+    // The app has no volume of its own there: it ran before releases gave it any.
+    assert_eq!(spec.volumes[0].name, "var-lib-data");
+    assert_eq!(spec.volumes[0].owner, APP);
     assert_eq!(spec.metadata[META_APP_NAME], "blog");
     assert_eq!(spec.restart, RestartPolicy::Always);
     assert_eq!(spec.partition, Partition::User);

@@ -657,7 +657,6 @@ async fn the_volumes_that_a_release_names_are_the_apps_own_where_its_jobs_may_ru
 
     // Each process type has its own, and who removes one is not given another.
     client.remove_volume("blog", "/data").await.unwrap();
-    until_on(&world, "host1", &[]).await;
     request.new_processes = Some(
         [("web", 2), ("worker", 1)]
             .map(|(t, n)| (t.to_owned(), n))

@@ -65,7 +65,7 @@ impl Platform {
         Ok(())
     }
 
-    /// Refuses a new certificate for a wildcard around the platform's domain. Routers show it for all apps without their own.
+    /// Refuses a new certificate for a wildcard that covers the apps' domains: all apps without their own use it.
     pub(super) fn check_certificate(&self, route: &Route, present: &Route) -> Result<()> {
         let [new, old] = [route, present].map(|it| it.rule.as_http()?.certificate.as_ref());
         let platform = self.default_route_domain.as_deref().unwrap_or_default();

@@ -481,7 +481,7 @@ impl ContainerRuntime for ProcessRuntime {
                     return Err(Error::File { what, path, source });
                 }
                 Err(error) => {
-                    // The supervisor deletes a created container and starts its job again. One bad record must not stop the list.
+                    // The supervisor deletes a created container, and restarts or fails its job. One bad record must not stop the list.
                     tracing::error!(job = %id, %error, "could not read a job's state, taking it for lost");
                     ContainerState::Created
                 }

@@ -271,7 +271,8 @@ impl Dump for Redis {
         let checked = async {
             let own = &mut self.connect_patiently(&self.addr.to_string()).await?;
             let other = &mut self.connect_patiently(addr).await?;
-            if version(other).await? < version(own).await? {
+            let (own, other) = (version(own).await?, version(other).await?);
+            if own.iter().zip(&other).any(|(own, other)| other < own) {
                 let why =
                     "it is an older Redis than this host's: install the same version on all hosts";
                 return Err(io::Error::other(why).into());

@@ -322,6 +322,20 @@ async fn a_restore_that_was_given_up_does_not_bring_its_database_back() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_restore_that_is_given_up_while_it_loads_its_dump_sends_nothing() {
+    let (server, _dir, _alone) = fake().await;
+    let give_up = async {
+        while !server.archive.has(&name_of("shop")).await.unwrap() {
+            sleep(Duration::from_millis(100)).await;
+        }
+        server.archive.give_up_restore("shop").await.unwrap();
+    };
+    let (restored, ()) = tokio::join!(server.restore_at("primary", "shop", FIRST), give_up);
+    restored.unwrap_err();
+    assert_eq!(server.sends.load(Ordering::Relaxed), 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_restore_whose_primary_has_stopped_changes_nothing_and_says_to_try_again() {
     let (server, _dir, _alone) = fake().await;
     let refused = server.restore_at("stopped", "shop", FIRST).await;

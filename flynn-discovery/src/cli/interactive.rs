@@ -12,7 +12,7 @@ use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetat
 use tokio::{
     io::{AsyncReadExt, AsyncWrite, AsyncWriteExt, Stdin},
     signal::unix::{Signal, SignalKind, signal},
-    time::sleep,
+    time::{Instant, sleep},
 };
 
 /// Rows and columns of the user's terminal; `None` if standard input or output is something else, such as a pipe.
@@ -72,12 +72,23 @@ async fn converse<E>(
     mut send: impl AsyncFnMut(Input) -> Result<(), E>,
 ) -> Result<ExitCode> {
     let input = async {
+        const GIVEN_UP: &str = "stopped by a signal; the remote program may still run";
+        // A signal waits behind the input that the remote program has not read, here or on the way.
+        let (mut has_sent_data, mut first_signal) = (false, None);
         loop {
-            let sent = send(user.next().await?);
+            let input = user.next().await?;
+            has_sent_data |= matches!(&input, Input::Data(data) if !data.is_empty());
+            if has_sent_data
+                && matches!(input, Input::Signal(_))
+                && first_signal.get_or_insert_with(Instant::now).elapsed() >= STALLED
+                && !io::stdin().is_terminal()
+            {
+                bail!(GIVEN_UP);
+            }
             let sent = tokio::select! {
                 biased;
-                sent = sent => sent,
-                () = user.gives_up() => bail!("stopped by a signal; the remote program reads no input, and may still run"),
+                sent = send(input) => sent,
+                () = user.gives_up() => bail!(GIVEN_UP),
             };
             if sent.is_err() {
                 // The output says why.
@@ -232,7 +243,7 @@ async fn received(signal: &mut Option<Signal>) {
 }
 
 const MAX_INPUT: usize = 16 * 1024;
-/// The remote program counts as not reading when one piece of input takes so long.
+/// The remote program counts as not reading when a piece of input, or the effect of a signal, takes so long.
 const STALLED: Duration = Duration::from_secs(3);
 const RETRY: Duration = Duration::from_millis(20);
 /// Escape sequences of xterm and compatible terminals.

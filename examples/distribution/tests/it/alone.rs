@@ -181,7 +181,9 @@ fn hosts_keep_a_service_up_without_any_program_of_a_platform() -> Result<()> {
     says(&said(on_host(&["log", "web"]).output()?)?, &["serving two"])?;
     let word = ["exec", "web", "--", "sh", "-c", "echo $WORD"];
     says(&said(on_host(&word).output()?)?, &["two"])?;
-    interrupt_deaf_command(on_host(&["exec", "web", "--", "sleep", "1000"]))?;
+    for bytes in [64 << 10, 1 << 30] {
+        interrupt_deaf_command(on_host(&["exec", "web", "--", "sleep", "1000"]), bytes)?;
+    }
     says(
         &said(on_host(&["stop", "web"]).output()?)?,
         &["web has ended"],
@@ -378,24 +380,27 @@ fn a_second_daemon_in_one_directory_is_refused(cluster: &Cluster) -> Result<()> 
     )
 }
 
-/// Ctrl-C ends `command`, although the remote program reads none of its input.
-fn interrupt_deaf_command(mut command: Command) -> Result<()> {
+/// Ctrl-C ends `command`, although the remote program reads no input. It gets 160 KiB and up to `bytes` more.
+fn interrupt_deaf_command(mut command: Command, bytes: usize) -> Result<()> {
     let mut child = command
         .stdin(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()?;
     let mut input = child.stdin.take().context("piped")?;
-    // More than our pipe holds, so the command has connected.
-    input.write_all(&vec![0; 128 << 10])?;
+    // More than our pipe holds, so the command has connected; and more than the remote program's.
+    input.write_all(&vec![0; 160 << 10])?;
     let second = Timespec {
         tv_sec: 1,
         tv_nsec: 0,
     };
-    while poll(&mut [PollFd::new(&input, PollFlags::OUT)], Some(&second))? > 0 {
+    for _ in 0..bytes / 4096 {
+        if poll(&mut [PollFd::new(&input, PollFlags::OUT)], Some(&second))? == 0 {
+            break;
+        }
         input.write_all(&[0; 4096])?;
     }
-    kill_process(Pid::from_child(&child), Signal::INT)?;
     let ended = eventually("the command to end", || {
+        kill_process(Pid::from_child(&child), Signal::INT)?;
         child.try_wait()?.context("it runs")
     });
     child.kill()?;

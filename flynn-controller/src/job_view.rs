@@ -171,6 +171,7 @@ pub(crate) fn is_lost(state: &ClusterState, job: &flynn_sched::Job) -> bool {
 pub(crate) fn news(recorded: &BTreeMap<String, Job>, state: &ClusterState, now: Time) -> Vec<Job> {
     let mut news = Vec::new();
     let mut unnamed = Vec::new();
+    let mut names = BTreeSet::new();
     for cell_job in state.jobs() {
         let Some(mut job) = describe(state, cell_job) else {
             continue;
@@ -178,6 +179,10 @@ pub(crate) fn news(recorded: &BTreeMap<String, Job>, state: &ClusterState, now: 
         let Some(known) = recorded
             .get(&job.uuid)
             .filter(|known| !known.name.is_empty())
+            // A lost job may return after its successor has taken its name.
+            .filter(|known| {
+                has_left(state, cell_job) || names.insert((&cell_job.group, &known.name))
+            })
         else {
             unnamed.push((&**cell_job, job));
             continue;
@@ -219,9 +224,21 @@ pub(crate) fn news(recorded: &BTreeMap<String, Job>, state: &ClusterState, now: 
     news
 }
 
+/// Is the job over, lost, stopping, moving or outdated?
+fn has_left(state: &ClusterState, job: &flynn_sched::Job) -> bool {
+    let is_replaced = state
+        .group(&job.group)
+        .is_some_and(|group| !Arc::ptr_eq(&group.spec, &job.spec) && group.spec != job.spec);
+    job.status.phase.is_final()
+        || is_lost(state, job)
+        || job.is_stopping
+        || job.is_moving()
+        || is_replaced
+}
+
 /// Gives each new job the lowest number that is free among the jobs of its type.
 ///
-/// A job frees its number when it is over, lost, stopping, moving or outdated, so that its successor gets the same name. A one-off
+/// A job frees its number when it [`has_left`], so that its successor gets the same name. A one-off
 /// job keeps its number until the cell forgets it.
 fn with_names<'s>(
     mut jobs: Vec<(&'s flynn_sched::Job, Job)>,
@@ -238,19 +255,11 @@ fn with_names<'s>(
     }
     let mut taken: BTreeSet<(&str, u32)> = BTreeSet::new();
     for job in state.jobs() {
-        let is_replaced = state
-            .group(&job.group)
-            .is_some_and(|group| !Arc::ptr_eq(&group.spec, &job.spec) && group.spec != job.spec);
-        let has_left = job.status.phase.is_final()
-            || is_lost(state, job)
-            || job.is_stopping
-            || job.is_moving()
-            || is_replaced;
         let is_one_off = numbered_with(job) != job.group.as_str();
         if let Some(known) = recorded.get(job.id.as_str())
             && let Some((_, number)) = known.name.rsplit_once('.')
             && let Ok(number) = number.parse()
-            && (is_one_off || !has_left)
+            && (is_one_off || !has_left(state, job))
         {
             taken.insert((numbered_with(job), number));
         }

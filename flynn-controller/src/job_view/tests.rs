@@ -248,6 +248,16 @@ async fn a_job_takes_the_name_of_the_lost_one_whose_place_it_takes() {
         names(&recorded),
         named(&[("j1", "web.1"), ("j3", "web.1"), ("j4", "web.3")])
     );
+
+    // When the lost one returns, no two have one name.
+    let mut all = recorded.clone();
+    all.extend(record(news(
+        &recorded,
+        &cluster.state(),
+        Time::from_millis(0),
+    )));
+    let _membership1 = join(&cluster, &host1).await;
+    assert_eq!(names(&all), named(&[("j1", "web.1"), ("j3", "web.4")]));
 }
 
 #[tokio::test]

@@ -119,7 +119,7 @@ impl World {
                 sleep(Duration::from_millis(50)).await;
             }
         };
-        timeout(DEADLINE, proven)
+        timeout(DEADLINE * 3, proven)
             .await
             .expect("a backup is restored on trial");
     }

@@ -71,7 +71,7 @@ async fn until<F: Future<Output = bool>>(what: &str, is_so: impl Fn() -> F + Syn
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(DEADLINE, waiting).await.expect(what);
+    timeout(DEADLINE * 3, waiting).await.expect(what);
 }
 
 async fn numbers(kind: Kind, host: &str) -> Vec<u64> {

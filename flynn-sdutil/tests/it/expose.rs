@@ -79,7 +79,7 @@ async fn a_program_does_not_start_with_a_leader_that_came_and_went_while_it_stop
     let dir = tempfile::tempdir().unwrap();
     let [started, stopping, go] = ["started", "stopping", "go"].map(|it| dir.path().join(it));
     let script = format!(
-        "trap 'echo > {}; until [ -e {} ]; do sleep 0.05; done; exit' TERM; echo $www > {}; while :; do sleep 0.05; done",
+        "trap 'echo > {}; until [ -e {} ]; do sleep 0.05; done; sleep 1; exit' TERM; echo $www > {}; while :; do sleep 0.05; done",
         stopping.display(),
         go.display(),
         started.display()

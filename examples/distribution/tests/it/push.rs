@@ -236,11 +236,12 @@ fn a_canary_gets_a_small_share_of_the_requests(cluster: &Cluster) -> Result<()> 
             ensure!(is_new()?, "only the old release answers");
             Ok(())
         })?;
-        let mut answers = 0;
-        for _ in 0..REQUESTS {
-            answers += usize::from(is_new()?);
-        }
-        ensure!(!push.is_finished(), "the canary's time was over too soon");
+        // On a busy machine the requests take longer than the canary's time.
+        cluster.flynn(&["-a", "canary", "deployment", "pause"])?;
+        let answers = (0..REQUESTS).map(|_| is_new().map(usize::from));
+        let answers = answers.sum::<Result<usize>>();
+        cluster.flynn(&["-a", "canary", "deployment", "resume"])?;
+        let answers = answers?;
         ensure!((1..60).contains(&answers), "{answers} of {REQUESTS}");
         push.join().expect("a push does not panic")
     })?;

@@ -236,7 +236,8 @@ fn changes_nothing_of_others(cluster: &Cluster, store: &RemoteBackend) -> Result
 fn leads_nobody_elsewhere(cluster: &Cluster, store: &RemoteBackend) -> Result<()> {
     let run = &cluster.runtime;
     let changed = |key: &Key, name: &str, value: &str| -> Result<_> {
-        let entry = run.block_on(store.get(key))?.context("it is there")?;
+        let entry = run.block_on(store.get(key))?;
+        let entry = entry.with_context(|| format!("{key} is missing"))?;
         let mut record: Value = serde_json::from_slice(&entry.value)?;
         record[name] = value.into();
         let put = Op::Put {
@@ -250,10 +251,17 @@ fn leads_nobody_elsewhere(cluster: &Cluster, store: &RemoteBackend) -> Result<()
     let server = &cluster.bed.hosts()[0];
     let api = |addr| format!("https://{}", settings::at(addr, HOST_PORT));
     let other = format!(".{}.host", server.id);
-    // The worker may write its true record again at any moment.
     eventually("a request to the worker to refuse another host", || {
         changed(&own, "api_url", &api(server.addr))??;
-        let asked = cluster.flynn_host(0, &["undrain", WORKER]).output()?;
+        let asked = std::thread::scope(|scope| {
+            let mut undrain = cluster.flynn_host(0, &["undrain", WORKER]);
+            let asked = scope.spawn(move || undrain.output());
+            // The worker writes its true record again at each renewal of its lease, sooner than a slow command starts.
+            while !asked.is_finished() {
+                let _ = changed(&own, "api_url", &api(server.addr));
+            }
+            asked.join().expect("a command does not panic")
+        })?;
         ensure!(!asked.status.success(), "{asked:?}");
         let why = String::from_utf8_lossy(&asked.stderr);
         says(&why, &["invalid peer certificate", &other])

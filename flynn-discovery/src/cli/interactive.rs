@@ -73,12 +73,14 @@ async fn converse<E>(
 ) -> Result<ExitCode> {
     let input = async {
         const GIVEN_UP: &str = "stopped by a signal; the remote program may still run";
-        // A signal waits behind the input that the remote program has not read, here or on the way.
-        let (mut has_sent_data, mut first_signal) = (false, None);
+        // A signal waits behind buffered input, unless all of that fits into the remote program's pipe.
+        let (mut sent_bytes, mut first_signal) = (0, None);
         loop {
             let input = user.next().await?;
-            has_sent_data |= matches!(&input, Input::Data(data) if !data.is_empty());
-            if has_sent_data
+            if let Input::Data(data) = &input {
+                sent_bytes += data.len();
+            }
+            if sent_bytes > PIPE_BYTES
                 && matches!(input, Input::Signal(_))
                 && first_signal.get_or_insert_with(Instant::now).elapsed() >= STALLED
                 && !io::stdin().is_terminal()
@@ -245,6 +247,7 @@ async fn received(signal: &mut Option<Signal>) {
 const MAX_INPUT: usize = 16 * 1024;
 /// The remote program counts as not reading when a piece of input, or the effect of a signal, takes so long.
 const STALLED: Duration = Duration::from_secs(3);
+const PIPE_BYTES: usize = 64 * 1024;
 const RETRY: Duration = Duration::from_millis(20);
 /// Escape sequences of xterm and compatible terminals.
 const CLEAR_UP: &[u8] = b"\x1b[?47l\x1b[?25h\x1b[?1000;1002;1003;1006;2004l\x1b[0m\r\n\x1b[J";

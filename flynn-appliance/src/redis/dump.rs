@@ -273,8 +273,7 @@ impl Dump for Redis {
             let other = &mut self.connect_patiently(addr).await?;
             let (own, other) = (version(own).await?, version(other).await?);
             if own.iter().zip(&other).any(|(own, other)| other < own) {
-                let why =
-                    "it is an older Redis than this host's: install the same version on all hosts";
+                let why = "it is an older or another server than this host's: install the same version on all hosts";
                 return Err(io::Error::other(why).into());
             }
             RedisResult::Ok(())

@@ -259,6 +259,7 @@ fn leads_nobody_elsewhere(cluster: &Cluster, store: &RemoteBackend) -> Result<()
             // The worker writes its true record again at each renewal of its lease, sooner than a slow command starts.
             while !asked.is_finished() {
                 let _ = changed(&own, "api_url", &api(server.addr));
+                std::thread::sleep(std::time::Duration::from_millis(20));
             }
             asked.join().expect("a command does not panic")
         })?;

@@ -362,9 +362,13 @@ async fn attempt(
                 archive.first_undo(&record.database, &record.from, &record.undo.time, begun_ms);
             sent = in_time(DEADLINE, first).await.map(|first| undo = first);
         }
-        // The program of the earlier attempt may have been alive, and have finished while the dump was loaded. Or the database
-        // was removed.
-        if sent.is_ok() && has_ended(server, archive, primary, record).await? {
+        let is_over = async || match is_changed {
+            // The program of the earlier attempt may have been alive, and have finished while the dump was loaded.
+            true => has_ended(server, archive, primary, record).await,
+            // The database may have been removed. Do not ask the primary: a Redis that waits for its sync would refuse.
+            false => archive.has(&record.end_note()).await,
+        };
+        if sent.is_ok() && is_over().await? {
             is_changed = false;
             sent = Err(Error::backup(
                 "another program has ended this restore meanwhile: check the database before you restore it again",

@@ -167,7 +167,7 @@ impl Postgres {
         // Use the primary's version of the tools: others may write statements that it does not know.
         let program = versions::program(server.version().await?, "pg_dump")?;
         let path = past.settings.dir.join("dump");
-        let mut args = past.dump_args(database).await?;
+        let (mut args, _names) = past.dump_args(database).await?;
         args.extend(["--compress=1", "--no-sync"].map(str::to_owned));
         args.push(format!("--file={}", path.display()));
         self.runner.run(&program, args).await?;

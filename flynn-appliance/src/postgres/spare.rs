@@ -8,7 +8,7 @@ use super::{
     client::Connection,
     settings::{Settings, USER, quoted},
 };
-use crate::{Result, disk::file, disk_probe::DiskProbe, server::spare_addr};
+use crate::{Error, Result, disk::file, disk_probe::DiskProbe, server::spare_addr};
 
 impl Postgres {
     /// A server without data in our subdirectory `name`, on a loopback address. It ends when it is dropped.
@@ -31,6 +31,8 @@ impl Postgres {
         settings.set("shared_buffers", "64MB");
         // A subscription in the data would take the publisher's changes away from the real server.
         settings.set("max_logical_replication_workers", "0");
+        // Autovacuum would run apps' functions, which can change a schema during its dump, or prevent a clean stop.
+        settings.set("autovacuum", "off");
         settings.write_credentials(&self.runner)?;
         Ok(Self {
             id: self.id.clone(),
@@ -83,9 +85,19 @@ impl Postgres {
         Ok(server)
     }
 
-    /// The arguments of `pg_dump` for one of our databases.
-    pub(super) async fn dump_args(&self, database: &str) -> Result<Vec<String>> {
+    /// The arguments of `pg_dump` for one of our databases, and a connection that must live until the dump has ended.
+    ///
+    /// `pg_dump` selects from sequences by their names. If a table took such a name, the superuser would run the functions of its
+    /// indexes. A vacuum against wraparound runs the owner's functions although autovacuum is off, so the connection locks all names.
+    pub(super) async fn dump_args(&self, database: &str) -> Result<(Vec<String>, Connection)> {
         let server = self.enter(database).await?;
+        server.run(NO_TIMEOUTS).await?;
+        server.run(LOCK_NAMES).await?;
+        if server.ask(END_WRITERS).await? == "f" {
+            return Err(Error::backup(format!(
+                "a vacuum of {database} does not end: try again"
+            )));
+        }
         let mut args = vec![
             "--format=custom".to_owned(),
             format!("--role={USER}"),
@@ -99,7 +111,7 @@ impl Postgres {
                 args.push(format!("--exclude-table-data={table}"));
             }
         }
-        Ok(args)
+        Ok((args, server))
     }
 
     /// Creates the user `loader`, with the rights of `owner` and [`settings`](Connection::settings_for_load). Returns the
@@ -151,8 +163,58 @@ impl Connection {
     }
 }
 
+/// The owner may have set these for the database. Not all versions have them all.
+const NO_TIMEOUTS: &str = "
+    SELECT set_config(name, '0', false) FROM pg_settings WHERE name IN ('idle_in_transaction_session_timeout', 'transaction_timeout')";
+
+const LOCK_NAMES: &str =
+    "BEGIN; SET LOCAL lock_timeout = '60s'; LOCK pg_class, pg_namespace IN SHARE MODE";
+
+/// A transaction that has changed a name already holds no lock on the catalogs, and could commit later.
+const END_WRITERS: &str = "
+    SELECT bool_and(pg_terminate_backend(pid, 5000)) FROM pg_stat_activity
+    WHERE datname = current_database() AND backend_xid IS NOT NULL AND pid <> pg_backend_pid()";
+
 /// The superuser's tables of extensions, such as `spatial_ref_sys`, each with the extension's condition for the rows that are dumped.
 const EXTENSION_TABLES: &str = "
     SELECT pg_class.oid::regclass, condition
     FROM pg_extension, unnest(extconfig, extcondition) AS config (id, condition), pg_class
     WHERE pg_class.oid = id AND relkind = 'r' AND relowner = 10";
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, os::unix::fs::PermissionsExt as _};
+
+    use flynn_discovery::{http::Secret, one_line};
+
+    use super::*;
+    use crate::{Datastore as _, Stop, cluster::Writes};
+
+    #[tokio::test]
+    async fn no_name_changes_on_a_spare_server_while_it_is_dumped() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
+        let unused = "127.0.0.1:1".parse().unwrap();
+        let server = Postgres::new(dir.path().join("1"), unused, Secret::new("secret")).unwrap();
+        let spare = server.spare("past").unwrap();
+        spare.create().await.unwrap();
+        spare.lead(&Writes::Alone).await.unwrap();
+        let other = spare.enter("postgres").await.unwrap();
+        let early = spare.enter("postgres").await.unwrap();
+        assert_eq!(other.ask("SHOW autovacuum").await.unwrap(), "off");
+        let prepare = "CREATE SEQUENCE public.s; SET lock_timeout = '200ms';
+                       ALTER DATABASE postgres SET idle_in_transaction_session_timeout = 1";
+        other.run(prepare).await.unwrap();
+        let rename = "BEGIN; ALTER SEQUENCE public.s RENAME TO t";
+        early.run(rename).await.unwrap();
+
+        let _dumping = spare.dump_args("postgres").await.unwrap();
+        early.run("COMMIT").await.unwrap_err();
+        for what in ["SEQUENCE public.s", "SCHEMA public"] {
+            let renamed = other.run(&format!("ALTER {what} RENAME TO t")).await;
+            let error = one_line(&renamed.unwrap_err());
+            assert!(error.contains("lock timeout"), "{error}");
+        }
+        spare.stop(Stop::AtOnce).await.unwrap();
+    }
+}

@@ -224,7 +224,7 @@ impl Postgres {
         };
         let to = format!("--dbname={}", self.conninfo(other));
         let empty = empty.map(str::to_owned).into_iter().chain([to]);
-        let mut dump = old.dump_args(database).await?;
+        let (mut dump, _names) = old.dump_args(database).await?;
         dump.extend(["--create", "--compress=0"].map(str::to_owned));
         let schema = dump.iter().cloned().chain(["--schema-only".to_owned()]);
         self.pipe(schema, empty).await?;
@@ -318,12 +318,8 @@ const LOAD: Duration = Duration::from_secs(60);
 const LOAD_PER_MIB: Duration = Duration::from_secs(1);
 const REMEDY: &str = "Change that. --trust-apps would take another way, but gives a hostile app all rights, and such an app can provoke this failure";
 
-/// The settings of both spare servers. Autovacuum would run apps' functions, which can prevent a clean stop.
-const LOADING: &[(&str, &str)] = &[
-    ("autovacuum", "off"),
-    ("temp_file_limit", "-1"),
-    ("wal_keep_size", "0"),
-];
+/// The settings of both spare servers.
+const LOADING: &[(&str, &str)] = &[("temp_file_limit", "-1"), ("wal_keep_size", "0")];
 
 /// The disk for an upgrade: the old data with their log, and the new data with the log of their load.
 const NEEDED_BYTES: &str = "

@@ -367,7 +367,7 @@ impl Postgres {
             };
             tokio::select! {
                 waits = waits => return waits,
-                written = writer.run("SELECT pg_logical_emit_message(true, 'flynn', '')") => written?,
+                written = writer.run(client::EMPTY_WRITE) => written?,
             }
         }
     }

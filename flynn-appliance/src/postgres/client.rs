@@ -23,6 +23,9 @@ use uuid::Uuid;
 use super::settings::USER;
 use crate::{Database, Databases, Error, Result, keep_alive};
 
+/// A write that changes nothing, and waits for the sync like any other.
+pub(super) const EMPTY_WRITE: &str = "SELECT pg_logical_emit_message(true, 'flynn', '')";
+
 /// The databases of a PostgreSQL cluster. A user owns one database, and gets into no other.
 #[derive(Debug, Clone)]
 pub struct PostgresDatabases {
@@ -73,6 +76,8 @@ impl Databases for PostgresDatabases {
 
     async fn set_password(&self, addr: &str, user: &str, password: &Secret) -> Result<()> {
         let server = self.connect(addr).await?;
+        // Without a sync, this waits before anything has changed.
+        server.run(EMPTY_WRITE).await?;
         let (name, role) = (
             escape::escape_literal(user),
             escape::escape_identifier(user),

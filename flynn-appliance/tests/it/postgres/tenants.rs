@@ -386,3 +386,28 @@ async fn new_databases_that_would_wait_for_a_sync_leave_connections_for_the_copy
         assert!(format!("{error:?}").contains("no connection to spare"));
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_of_the_password_that_finds_no_sync_leaves_the_old_one_working() {
+    let dir = directory();
+    let server = alone(dir.path(), 212).await;
+    server.lead(&Writes::Refused).await.unwrap();
+    let all = connect(&server).await;
+    let waiting = async || {
+        let sql = "SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+        all.query(sql, &[]).await.unwrap().len()
+    };
+    let before = waiting().await;
+    let databases = PostgresDatabases::new(Secret::new(SECRET));
+    let (addr, new) = (server.addr().to_string(), Secret::new("new"));
+    tokio::select! {
+        changed = databases.set_password(&addr, "shop", &new) => panic!("{changed:?}"),
+        () = async { while waiting().await == before { sleep(Duration::from_millis(20)).await } } => {}
+    }
+    server.lead(&Writes::Alone).await.unwrap();
+    // This waits for the lock of a change that was begun.
+    let change = all.batch_execute("ALTER ROLE shop CONNECTION LIMIT 5");
+    let _ = change.await;
+    client(&addr, "shop", "x").await.unwrap();
+    server.stop(Stop::AtOnce).await.unwrap();
+}

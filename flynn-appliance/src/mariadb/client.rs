@@ -14,7 +14,8 @@ use uuid::Uuid;
 use super::dump::MARK;
 use crate::{Database, Databases, Error, Result, server::parts};
 
-/// The databases of a MariaDB cluster. A user gets into one database, and into no other.
+/// The databases of a MariaDB cluster. A user has rights for one database. That does not stop a hostile one:
+/// see the README.
 #[derive(Debug, Clone)]
 pub struct MariadbDatabases {
     secret: Secret,

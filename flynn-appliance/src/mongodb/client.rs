@@ -12,7 +12,8 @@ use tokio::time::timeout;
 use super::wire::{Refusal, Wire};
 use crate::{Database, Databases, Error, Result};
 
-/// The databases of a MongoDB cluster. A user logs in at its own database, and gets into no other.
+/// The databases of a MongoDB cluster. A user has rights for one database. That does not stop a hostile one:
+/// see the README.
 #[derive(Debug, Clone)]
 pub struct MongodbDatabases {
     secret: Secret,

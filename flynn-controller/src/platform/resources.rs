@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use super::{
     PURGE_MARGIN, Platform,
-    providers::{CREATION_DEADLINE, delete, is_refusal, provider_error},
+    providers::{CREATION_DEADLINE, builtin_kind, delete, is_refusal, provider_error},
     quotas::Admission,
 };
 use crate::{
@@ -216,6 +216,15 @@ impl Platform {
         let provider = self.with_all_rights().provider(provider).await?;
         if new.apps.is_empty() {
             self.require(Role::Operator, &Place::CLUSTER)?;
+        }
+        // Neither server can be set up to keep hostile users apart: see the README of flynn-appliance.
+        if let Some(kind @ ("mariadb" | "mongodb")) = builtin_kind(&provider.url) {
+            let why = format!(
+                "an app with a {kind} database can get at those of all other apps, so only a developer of the cluster may add one: ask one to type `flynn -a APP resource add {}`",
+                provider.name
+            );
+            let required = self.require(Role::Developer, &Place::CLUSTER);
+            required.map_err(|_| Error::Forbidden { why })?;
         }
         // The provider gets them in one object. Some parsers take the later of two fields, whatever its case.
         let is_ours = |field: &String| ["key", "name"].contains(&&*field.to_lowercase());

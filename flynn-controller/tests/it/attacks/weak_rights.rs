@@ -7,8 +7,8 @@ use axum::{
     response::IntoResponse as _,
 };
 use flynn_controller::model::{
-    App, AuditQuery, Grant, NewCertificate, NewDeployment, NewExec, NewJob, NewRoute, Place,
-    PrivatePem, Role,
+    App, AuditQuery, Grant, NewCertificate, NewDeployment, NewExec, NewJob, NewResource, NewRoute,
+    Place, PrivatePem, Provider, Role,
 };
 use flynn_discovery::http::{ClientError, Failure};
 use flynn_sched::JobId;
@@ -198,4 +198,31 @@ async fn a_change_that_must_wait_for_a_deployment_is_not_audited_as_a_forbidden_
     let records = scene.client(KEY).audit(&AuditQuery::default()).await;
     let records = json!(records.unwrap()).to_string();
     assert!(!records.contains("DELETE"), "{records}");
+}
+
+#[tokio::test]
+async fn only_a_developer_of_the_cluster_adds_a_database_of_mariadb_or_mongodb() {
+    let people = People::new().await;
+    let scene = Scene::new(&people).await;
+    let new = NewResource {
+        apps: vec!["crimson-shop".to_owned()],
+        ..NewResource::default()
+    };
+    for (kind, is_isolated) in [("mariadb", false), ("mongodb", false), ("redis", true)] {
+        let provider = Provider {
+            name: format!("other-{kind}"),
+            url: format!("discovery://datastores/{kind}"),
+            ..Provider::default()
+        };
+        scene.client(KEY).add_provider(&provider).await.unwrap();
+        for (who, may) in [("admin", is_isolated), ("cluster developer", true)] {
+            let client = scene.client(people.token(who));
+            let error = client.add_resource(&provider.name, &new).await.unwrap_err();
+            let answer = match may {
+                true => "nothing runs that makes databases",
+                false => "can get at those of all other apps",
+            };
+            assert!(error.to_string().contains(answer), "{who}, {kind}: {error}");
+        }
+    }
 }

@@ -34,7 +34,15 @@ pub(super) fn parse(url: &str, authority: &str) -> Result<(Target, String)> {
             resource.path = format!("{path}/_bulk{}", url.query());
             (Target::Elasticsearch(resource), origin + path)
         }
-        "s3" => (bucket(&url, authority)?, origin + path),
+        "s3" => {
+            let mut shown = origin + path;
+            // The name of a bucket does not tell who gets the lines.
+            if let Some(endpoint) = url.parameter("endpoint") {
+                shown += "?endpoint=";
+                shown += &ReceiverUrl::parse(&endpoint, authority, KINDS)?.origin();
+            }
+            (bucket(&url, authority)?, shown)
+        }
         _ => return Err(invalid(KINDS)),
     })
 }
@@ -83,6 +91,10 @@ mod tests {
                 "elasticsearch+https://a:9200/logs",
             ),
             ("s3://key:secret@bucket/a/b?region=eu", "s3://bucket/a/b"),
+            (
+                "s3://key:secret@bucket/a?endpoint=https://else.test",
+                "s3://bucket/a?endpoint=https://else.test",
+            ),
             ("file:all", "file:all"),
         ] {
             let (target, url) = parse(url, "").unwrap();

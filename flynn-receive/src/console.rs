@@ -63,8 +63,13 @@ impl Console {
         }
         let sent = timeout(self.max_wait, self.output.send(bytes)).await;
         if sent.is_err() {
-            self.has_stalled.store(true, Ordering::Relaxed);
+            self.stop_waiting();
         }
+    }
+
+    /// From now on, discards output that the terminal has no room for.
+    pub(crate) fn stop_waiting(&self) {
+        self.has_stalled.store(true, Ordering::Relaxed);
     }
 }
 

@@ -183,31 +183,33 @@ impl Pushes {
             }
         };
         let working = self.answer_hook(hook, turn, &repository, &over);
+        let working = self.pipeline.while_allowed(turn, &over, working);
         tokio::pin!(talking, working);
-        let mut is_working = true;
+        let mut worked = None;
         let status = loop {
             tokio::select! {
                 status = &mut talking => break status,
-                () = &mut working, if is_working => is_working = false,
+                done = &mut working, if worked.is_none() => worked = Some(done),
                 () = over.cancelled() => break None,
             }
         };
         // Git has ended, or the client has left or stalls: stop the build or deployment, and wait for that.
         over.cancel();
         group.kill();
-        if is_working {
-            working.await;
-        }
+        let worked = match worked {
+            Some(worked) => worked,
+            None => working.await,
+        };
         let room = repository.check_room();
         repository.clear_quarantine().await;
+        worked?;
         match status {
             Some(status) => status.map_err(|e| Error::upstream("git could not be waited for", e)),
             None => room.and(Err(Error::Stopped { what: "the push" })),
         }
     }
 
-    /// Waits for the hook, deploys the push, and answers the hook. Cancels `over` if the push does not arrive in time, fills the disk,
-    /// or its pusher loses the role.
+    /// Waits for the hook, deploys the push, and answers the hook. Cancels `over` if the push does not arrive in time, or fills the disk.
     async fn answer_hook(
         &self,
         mut hook: Hook,
@@ -222,11 +224,6 @@ impl Pushes {
                 return;
             }
             () = over.cancelled() => return,
-            () = turn.pusher.until_refused(&turn.app) => {
-                info!(app = turn.app.name, "the pusher has lost the role");
-                over.cancel();
-                return;
-            }
             () = sleep(UPLOAD_TIMEOUT) => {
                 info!(app = turn.app.name, "the push did not arrive in time");
                 over.cancel();

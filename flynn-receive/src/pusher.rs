@@ -60,8 +60,8 @@ impl Pusher {
             .map_err(|error| self.refusal(&app.name, error))
     }
 
-    /// Ends when the pusher is no developer of the app any more. An upload that is held back would keep the app's turn for an hour.
-    pub(crate) async fn until_refused(&self, app: &App) {
+    /// Ends when the pusher is no developer of the app any more.
+    pub(crate) async fn until_refused(&self, app: &App) -> Error {
         const INTERVAL: Duration = Duration::from_secs(5);
         let refusals = [
             StatusCode::UNAUTHORIZED,
@@ -70,13 +70,10 @@ impl Pusher {
         ];
         loop {
             sleep(INTERVAL).await;
-            let status = self
-                .ask(&app.id, None)
-                .await
-                .err()
-                .and_then(|it| it.status());
-            if status.is_some_and(|it| refusals.contains(&it)) {
-                return;
+            if let Err(error) = self.ask(&app.id, None).await
+                && error.status().is_some_and(|it| refusals.contains(&it))
+            {
+                return self.refusal(&app.name, error);
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Builds, releases and deploys a directory of code. Pushes, uploads and webhooks all end here.
 
-use std::{collections::HashMap, path::Path, sync::Arc};
+use std::{collections::HashMap, path::Path, pin::pin, sync::Arc};
 
 use flynn_controller::{
     http::Client,
@@ -505,6 +505,25 @@ impl Pipeline {
         Err(Error::refused(format!(
             "other deployments of {name} kept starting first: push again when they have ended, `flynn -a {name} deployment` shows them"
         )))
+    }
+
+    /// Runs `work`. If the pusher loses the role meanwhile, cancels `over`, waits for the work to end, and fails. Otherwise a removed
+    /// pusher would keep the app's turn.
+    pub(crate) async fn while_allowed<T>(
+        &self,
+        turn: &Turn,
+        over: &CancellationToken,
+        work: impl Future<Output = T>,
+    ) -> Result<T> {
+        let mut work = pin!(work);
+        let refusal = tokio::select! {
+            done = &mut work => return Ok(done),
+            refusal = turn.pusher.until_refused(&turn.app) => refusal,
+        };
+        over.cancel();
+        work.await;
+        self.app_by_id(&turn.app).await?;
+        Err(refusal)
     }
 
     async fn app_by_id(&self, app: &App) -> Result<App> {

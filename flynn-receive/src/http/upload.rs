@@ -1,6 +1,6 @@
 //! `flynn deploy`: the request has an archive or names an image, and the response streams the output.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, pin::pin, sync::Arc, time::Duration};
 
 use axum::{
     Extension,
@@ -73,8 +73,11 @@ pub(super) async fn deploy(
     let pipeline = Arc::clone(&api.pushes.pipeline);
     answer(&api, |console, gone| async move {
         let source = source.path();
-        let deployed = pipeline.deploy(&turn, source, None, &console, &gone).await;
-        deployed.map(drop)
+        let deployed = pipeline.deploy(&turn, source, None, &console, &gone);
+        pipeline
+            .while_allowed(&turn, &gone, deployed)
+            .await?
+            .map(drop)
     })
 }
 
@@ -104,17 +107,20 @@ pub(super) async fn deploy_image(
     let pipeline = Arc::clone(&api.pushes.pipeline);
     answer(&api, move |console, gone| async move {
         let turn = pipeline.turn(&app, &pusher).await?;
-        let image = match own {
-            Some(own) => registry.own_image(&pusher, &own, &wanted.image).await?,
-            None if is_operator => registry.pull(&turn.app, &wanted, &console, &gone).await?,
-            None => {
-                let scratch = repositories.temporary("image")?;
-                registry
-                    .pull_fenced(&turn.app, &wanted, scratch.path(), &console, &gone)
-                    .await?
-            }
+        let deployed = async {
+            let image = match own {
+                Some(own) => registry.own_image(&pusher, &own, &wanted.image).await?,
+                None if is_operator => registry.pull(&turn.app, &wanted, &console, &gone).await?,
+                None => {
+                    let scratch = repositories.temporary("image")?;
+                    registry
+                        .pull_fenced(&turn.app, &wanted, scratch.path(), &console, &gone)
+                        .await?
+                }
+            };
+            pipeline.deploy_image(&turn, &image, &console, &gone).await
         };
-        pipeline.deploy_image(&turn, &image, &console, &gone).await
+        pipeline.while_allowed(&turn, &gone, deployed).await?
     })
 }
 
@@ -132,7 +138,14 @@ where
     // Dropped with the answer, when the client has it all or has gone.
     let attended = gone.clone().drop_guard();
     api.tasks.spawn(async move {
-        let result = work(console.clone(), gone).await;
+        let mut work = pin!(work(console.clone(), gone.clone()));
+        let result = match gone.run_until_cancelled(&mut work).await {
+            Some(result) => result,
+            None => {
+                console.stop_waiting();
+                work.await
+            }
+        };
         if let Err(error) = &result {
             console.line(format!(" !     {}", one_line(error))).await;
         }

@@ -433,8 +433,9 @@ async fn deploy_branch(
             () = api.closing.cancelled() => return Err(Error::Stopped { what: "the build" }),
             commit = fetch => commit?,
         };
-        let deployed = pipeline.deploy(turn, source, Some(&commit), console, &api.closing);
-        if deployed.await? == Outcome::Live {
+        let over = api.closing.child_token();
+        let deployed = pipeline.deploy(turn, source, Some(&commit), console, &over);
+        if pipeline.while_allowed(turn, &over, deployed).await?? == Outcome::Live {
             return Ok(());
         }
         console

@@ -15,6 +15,7 @@ use tokio::{
 };
 
 use crate::{
+    interruptions::Slow,
     tiny::Tiny,
     town::eventually,
     uploads::archive,
@@ -233,6 +234,33 @@ async fn a_push_that_is_held_back_gives_up_its_turn_with_its_account() {
         tiny.release().await.is_some()
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_build_of_a_push_ends_with_its_account() {
+    let mut slow = Slow::new().await;
+    person(&mut slow.tiny, "bob", Role::Developer, "tiny").await;
+    let remove = async {
+        assert!(slow.is_running().await);
+        slow.tiny.town.client.delete_account("bob").await.unwrap();
+        eventually("the build is stopped", async || !slow.is_running().await).await;
+    };
+    let (said, ()) = tokio::join!(slow.tiny.push(), remove);
+    said.refused().shows("was removed");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_build_of_an_upload_ends_with_its_account() {
+    let mut slow = Slow::new().await;
+    let token = person(&mut slow.tiny, "bob", Role::Developer, "tiny").await;
+    let files = archive(&slow.tiny.checkout.dir).await;
+    let url = format!("http://{}", slow.tiny.checkout.http);
+    let http = Http::new(vec![url]).unwrap().with_key(Secret::new(token));
+    let answer = http.bytes(Method::POST, "/apps/tiny/deploy", HeaderMap::new(), files);
+    let _answer = answer.await.unwrap();
+    assert!(slow.is_running().await);
+    slow.tiny.town.client.delete_account("bob").await.unwrap();
+    eventually("the build is stopped", async || !slow.is_running().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -66,7 +66,10 @@ impl Build {
         let own = ours.iter().find(|pack| pack.name() == name);
         let pack = match own {
             Some(pack) => pack.clone(),
-            None if name.contains([':', '/']) => self.fetch(name, launcher).await?,
+            // `heroku/nodejs` is a name in Heroku's registry, not a URL.
+            None if name.contains([':', '/']) && !name.starts_with("heroku/") => {
+                self.fetch(name, launcher).await?
+            }
             None => {
                 return Err(Error::refused(format!(
                     "there is no buildpack {name} here: name one of {}, or the URL of another",

@@ -132,6 +132,10 @@ async fn a_buildpack_that_cannot_be_had_is_a_sentence() {
             "the buildpack shop could not be fetched: the last lines above say why",
         ),
         (
+            "heroku/nodejs".to_owned(),
+            "there is no buildpack heroku/nodejs here",
+        ),
+        (
             "perl".to_owned(),
             "there is no buildpack perl here: name one of ruby, python, java, php, go, node, static, procfile, or the URL of another",
         ),

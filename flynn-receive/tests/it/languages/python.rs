@@ -140,6 +140,22 @@ async fn uv_and_poetry_install_what_their_lock_files_name() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_editable_requirement_is_found_after_the_slug_has_moved() {
+    let app = Workshop::new();
+    app.file("requirements.txt", "-e .\n")
+        .file(
+            "pyproject.toml",
+            "[project]\nname = 'shop'\nversion = '1'\n",
+        )
+        .file("src/shop/__init__.py", "print('found')\n")
+        .file("Procfile", "web: true\n");
+    assert_eq!(
+        printed(app, "python -c 'import shop'", &[]).await,
+        "found\n"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_static_files_of_django_are_collected() {
     let mut workshop = Workshop::new();
     let manage = "import os, django.core.management as it\nos.environ['DJANGO_SETTINGS_MODULE'] = 'shop.settings'\nit.execute_from_command_line()\n";

@@ -598,16 +598,21 @@ fn what_the_host_cannot_do_is_tried_again_and_then_left_to_another_host() {
 
 #[test]
 fn a_job_that_runs_once_is_not_started_again_when_its_start_got_no_answer() {
-    let mut f = Fixture::new();
-    f.at(0, Event::Assigned(vec![job("a", never())]));
-    f.at(0, Event::Prepared(id("a"), 1, endpoint(0)));
-    f.at(0, Event::Created(id("a"), 1));
-    let failure = Failure {
-        error: "its shim did not answer within 30 s".to_owned(),
-        kind: FailureKind::Permanent,
-    };
-    f.at(0, Event::Failed(id("a"), 1, failure));
-    assert_eq!(f.status("a").phase, Phase::Failed);
+    for (error, kind) in [
+        (
+            "its shim did not answer within 30 s",
+            FailureKind::Permanent,
+        ),
+        ("the Docker Engine does not answer", FailureKind::Transient),
+    ] {
+        let mut f = Fixture::new();
+        f.at(0, Event::Assigned(vec![job("a", never())]));
+        f.at(0, Event::Prepared(id("a"), 1, endpoint(0)));
+        f.at(0, Event::Created(id("a"), 1));
+        let error = error.to_owned();
+        f.at(0, Event::Failed(id("a"), 1, Failure { error, kind }));
+        assert_eq!(f.status("a").phase, Phase::Failed, "{kind:?}");
+    }
 }
 
 #[test]

@@ -187,10 +187,10 @@ impl JobState {
                 self.status.exit_status = Some(127);
                 return self.end_run(&failure.error, &failure.error, cx);
             }
+            // The command may have run.
+            (_, RestartPolicy::Never) if self.stage == Stage::Starting => 1,
             (FailureKind::Transient, RestartPolicy::Always) => u32::MAX,
             (FailureKind::Transient, _) => TRANSIENT_ATTEMPTS,
-            // The command may have run.
-            (FailureKind::Permanent, RestartPolicy::Never) if self.stage == Stage::Starting => 1,
             (FailureKind::Permanent, _) => PERMANENT_ATTEMPTS,
         };
         if self.failures + 1 < attempts {

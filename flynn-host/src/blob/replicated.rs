@@ -257,6 +257,7 @@ impl BlobStore for ReplicatedBlobStore {
         }
         let live = heads.len() + 1;
         let (mut silent, mut is_held) = (0, false);
+        let is_damaged = matches!(missing, Error::Corrupt { .. });
         while let Some((peer, head)) = heads.next().await {
             let Ok(head) = head else {
                 debug!(peer = peer.id, "no answer in time");
@@ -273,6 +274,8 @@ impl BlobStore for ReplicatedBlobStore {
                 }
             }
             match copy::copy(&*peer.store, &self.local, name).await {
+                // An older version does not replace a damaged blob.
+                Ok(_) if is_damaged && self.local.verify(name).await.is_err() => {}
                 Ok(_) => {
                     info!(peer = peer.id, blob = %name, "took a copy from a peer");
                     return self.local.get(name).await;
@@ -287,7 +290,7 @@ impl BlobStore for ReplicatedBlobStore {
                 }
             }
         }
-        if matches!(missing, Error::NotFound { .. }) && (is_held || silent > live / 2) {
+        if !is_damaged && (is_held || silent > live / 2) {
             return Err(Error::Unavailable {
                 what: "blob store",
                 why: format!(

@@ -418,3 +418,19 @@ async fn a_put_waits_for_a_frozen_replica_only_while_that_counts_as_live() {
     let done = tokio::time::timeout(crate::fixture::DEADLINE, put(&store, "a", "x")).await;
     done.expect("the frozen replica is not waited for");
 }
+
+#[tokio::test]
+async fn an_older_blob_of_a_peer_does_not_pass_for_the_repair_of_a_damaged_one() {
+    let ((old, _dir), (local, dir)) = (disk().await, disk().await);
+    put(&old, "tag", "older").await;
+    put(&local, "tag", "first").await;
+    put(&local, "tag", "newer").await;
+    flip_last_byte(&file_of(dir.path(), "tag"));
+    let peer = Peer {
+        id: "old".to_owned(),
+        store: Arc::new(old),
+    };
+    let store = ReplicatedBlobStore::new(local, Arc::new(StaticPeers(vec![peer])));
+    let error = store.get(&name("tag")).await.err();
+    assert!(matches!(error, Some(Error::Corrupt { .. })), "{error:?}");
+}

@@ -215,7 +215,11 @@ async fn once(operator: &Operator, job: JobSpec) -> Result<ExitCode> {
     };
     let ended = ended.await;
     let removed = Transaction::default().remove_group(id);
-    operator.cluster().commit(removed).await?;
+    let removed = operator.cluster().commit(removed).await;
+    // A group that has ended expires by itself. Another one could still run.
+    if ended.is_err() {
+        removed?;
+    }
     ended
 }
 

@@ -59,8 +59,9 @@ pub async fn recover(data_dir: &Path, is_agreed: bool) -> Result<()> {
         [living, vec!["this host"]].concat().join(" and ")
     );
     note(&format!(
-        "This host has the cell's data up to change {}. What other hosts acknowledged later is lost.",
-        survivor.last_index()
+        "This host has the cell's data up to term {}, change {}. What other hosts acknowledged later is lost.",
+        survivor.last().term,
+        survivor.last().index
     ));
     note(&format!(
         "Hosts {} had votes, too. Start this host first. If one of them returns before you remove it, it sets its copy of the store aside and joins. A removed server must stay off, or be wiped before its daemon starts: removed servers can go on with the old cell.",

@@ -5,7 +5,7 @@ use std::{fmt, mem};
 use bytes::Bytes;
 
 use super::{
-    log::{Batch, HardState, LogEntry, LogError, LogStore, Recovered},
+    log::{Batch, HardState, LogEntry, LogError, LogStore, Position, Recovered},
     machine::Machine,
     member::{MemberId, Membership},
 };
@@ -45,11 +45,14 @@ impl Survivor {
         })
     }
 
-    /// The index of its last log entry. Later entries that the others acknowledged are lost.
+    /// Its last log entry. Later entries that the others acknowledged are lost.
+    ///
+    /// Of several survivors, take the one with the highest term, and only then compare the index: a leader that was cut off may have
+    /// more entries, which nobody acknowledged. The order of `Position` does not do that.
     #[must_use]
-    pub fn last_index(&self) -> u64 {
+    pub fn last(&self) -> Position {
         let last = self.stored.entries.last();
-        last.map_or(self.stored.compacted.index, |entry| entry.position.index)
+        last.map_or(self.stored.compacted, |entry| entry.position)
     }
 
     /// Where the voters of its cluster listened.
@@ -76,7 +79,7 @@ impl Survivor {
         let others = before.removed.into_iter().chain(before.addrs.into_keys());
         self.machine.membership.removed = others.filter(|id| *id != self.member).collect();
         self.machine.cluster = rand::random();
-        let last = self.last_index();
+        let last = self.last().index;
         let mut entries = self.stored.entries;
         entries.retain(|entry| entry.position > self.stored.applied);
         // Blank out unapplied membership changes: they would bring old members back.
@@ -105,7 +108,7 @@ impl Survivor {
 impl fmt::Debug for Survivor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Survivor")
-            .field("last_index", &self.last_index())
+            .field("last", &self.last())
             .finish_non_exhaustive()
     }
 }

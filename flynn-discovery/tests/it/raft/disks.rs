@@ -491,7 +491,7 @@ async fn one_survivor_goes_on_with_all_it_has_and_the_others_join_anew() {
     cluster.member(2).get(&key(19)).await.unwrap().unwrap();
     cluster.kill_all().await;
     let survivor = Survivor::open(RocksLog::new(cluster.dir(2))).unwrap();
-    assert!(survivor.last_index() > 20 && survivor.voters().len() == 3);
+    assert!(survivor.last().index > 20 && survivor.voters().len() == 3);
     survivor.found_anew().unwrap();
     cluster.start_member(2).await;
     within("a write", put(cluster.member(2), 20)).await.unwrap();

@@ -97,8 +97,8 @@ impl Lock {
         let number = match taken.await {
             Ok(number) => number,
             Err(error) => {
-                // Where the answer was lost, this takes the key back too.
-                backend.revoke(lease.id).await?;
+                // Where the answer was lost, this takes the key back too. If it fails, the lease runs out.
+                let _ = backend.revoke(lease.id).await;
                 return match error {
                     Error::Conflict { .. } => Ok(None),
                     error => Err(error),

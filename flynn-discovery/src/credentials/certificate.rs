@@ -181,7 +181,7 @@ impl Certificate {
     }
 
     /// Sets the hosts of the cell, each with the number of its admission. From now on, certificates of other hosts are
-    /// refused, also on open connections.
+    /// refused, also on the connections that they have opened.
     pub fn admit(&self, hosts: HashMap<String, u64>) {
         *self.0.admitted.0.lock() = Some(hosts);
     }

@@ -46,7 +46,7 @@ use crate::{Credentials, Identity, credentials::Stream, handshakes::Handshakes, 
 ///
 /// # Cancel safety
 ///
-/// Dropping the future closes all connections at once.
+/// Dropping the future closes all connections at once, except those that a handler has upgraded.
 pub async fn serve(
     listener: TcpListener,
     app: impl Into<Router>,

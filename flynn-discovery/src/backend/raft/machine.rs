@@ -238,11 +238,12 @@ fn put_entry(entry: &Entry) -> StateChange {
     StateChange::Put(entry_key(&entry.key), value)
 }
 
-fn read_entry(key: &[u8], value: &Bytes) -> Option<Entry> {
+fn read_entry(key: &[u8], value: &[u8]) -> Option<Entry> {
     let ((version, created, lease), rest) = postcard::take_from_bytes(value).ok()?;
     Some(Entry {
         key: Key::parse(std::str::from_utf8(key).ok()?).ok()?,
-        value: value.slice_ref(rest),
+        // A slice would keep the whole snapshot in memory.
+        value: Bytes::copy_from_slice(rest),
         version,
         created,
         lease,

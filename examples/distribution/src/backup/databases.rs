@@ -131,7 +131,8 @@ async fn rotated(databases: &[(Kind, Resource)], store: &dyn Backend) -> Result<
         .flat_map(|it| serde_json::from_slice(&it.value));
     let is_rotated = |now: &Resource| {
         let mut before = databases.iter().map(|(_, it)| it);
-        before.any(|it| it.id == now.id && it.rotations != now.rotations)
+        let rotations = |it: &Resource| (it.rotations, it.begun_rotation);
+        before.any(|it| it.id == now.id && rotations(it) != rotations(now))
     };
     let told = |it: Resource| {
         format!(

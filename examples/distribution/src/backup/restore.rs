@@ -63,7 +63,7 @@ pub struct RestoreOptions {
     /// The file with the passphrase; it is asked for at the terminal if this is left out.
     #[arg(long, value_name = "FILE")]
     passphrase_file: Option<PathBuf>,
-    /// How many hosts must be there before anything begins: volumes are spread over those.
+    /// How many servers must be there before anything begins. Volumes are spread over the hosts that are there then.
     #[arg(short = 'n', long, default_value_t = 1)]
     min_hosts: usize,
     /// How long the hosts, and then the jobs, may take to come up, in seconds.

@@ -29,6 +29,7 @@ use super::{
     Cluster, Databases, Kind, PATIENCE, Place, RETRY, Started, Variables, cluster::Running,
     password,
 };
+use crate::identity;
 
 pub(super) fn redis(place: Place<'_>, memory: String) -> Result<Started> {
     let restores = place.data_dir.join("restore");
@@ -42,7 +43,6 @@ pub(super) fn redis(place: Place<'_>, memory: String) -> Result<Started> {
         dir: place.data_dir.join("databases"),
         secret: place.secret,
         memory,
-        is_alone: place.is_alone,
         running: BTreeMap::new(),
     };
     fs::create_dir_all(&servers.dir)?;
@@ -222,7 +222,6 @@ struct Servers {
     secret: Secret,
     /// How much each may hold.
     memory: String,
-    is_alone: bool,
     running: BTreeMap<String, Server>,
 }
 
@@ -318,7 +317,8 @@ impl Servers {
             .with_clients(password)
             .with_setting("maxmemory", &*self.memory);
         let redis = Arc::new(redis);
-        let member = cluster.join(&self.wanted.store, Arc::clone(&redis) as _, self.is_alone)?;
+        let is_alone = identity::has_one_server(&*self.wanted.store).await?;
+        let member = cluster.join(&self.wanted.store, Arc::clone(&redis) as _, is_alone)?;
         let server = Server {
             member,
             redis,
@@ -407,7 +407,6 @@ mod tests {
                 dir: self.dir(host),
                 secret: Secret::new("secret"),
                 memory: "10mb".to_owned(),
-                is_alone: false,
                 running: BTreeMap::new(),
             }
         }

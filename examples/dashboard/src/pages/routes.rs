@@ -106,7 +106,7 @@ pub(super) async fn set_certificate(
 ) -> Answer<&'static str> {
     let route = me.client.route(&app.id, &pem.name).await?;
     let mut changed = NewRoute::of(&route);
-    changed.auto_tls = pem.cert.is_empty();
+    changed.auto_tls = pem.cert.is_empty() && pem.key.is_empty();
     if !changed.auto_tls {
         changed.certificate = Some(NewCertificate {
             cert: lines(&pem.cert),

@@ -170,7 +170,7 @@ const NO_TIMEOUTS: &str = "
 const LOCK_NAMES: &str =
     "BEGIN; SET LOCAL lock_timeout = '60s'; LOCK pg_class, pg_namespace IN SHARE MODE";
 
-/// A transaction that has changed a name already holds no lock on the catalogs, and could commit later.
+/// A transaction that has already changed a name holds no lock on the catalogs, and could commit later.
 const END_WRITERS: &str = "
     SELECT bool_and(pg_terminate_backend(pid, 5000)) FROM pg_stat_activity
     WHERE datname = current_database() AND backend_xid IS NOT NULL AND pid <> pg_backend_pid()";

@@ -166,12 +166,12 @@ impl Postgres {
             server.run(&insert).await?;
         }
         // Dumps have no statistics. If this fails, autovacuum makes them.
-        let vacuumdb = self.program("vacuumdb")?;
+        // Not `vacuumdb`: it looks up operators in the owner's search path, as the superuser.
         let analyze = async {
             for (database, ..) in &databases {
-                let to = format!("--dbname={}", self.conninfo(database));
-                let args = ["--analyze-only".to_owned(), to];
-                let _ = self.runner.run(&vacuumdb, args).await;
+                if let Ok(database) = self.enter(database).await {
+                    let _ = database.run("ANALYZE").await;
+                }
             }
         };
         let _ = timeout(ANALYZE, analyze).await;

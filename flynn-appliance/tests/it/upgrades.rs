@@ -242,8 +242,8 @@ async fn an_app_cannot_keep_the_databases_away_for_ever() {
     checker.check(0).await;
 }
 
-/// Definitions that make `shop` a superuser if one loads them: through inlined SQL, and through a constant of a domain. The
-/// last lines are settings that an upgrade must keep, and the schema as version 14 makes it.
+/// Definitions that make `shop` a superuser if one loads them: through inlined SQL, a constant of a domain, and an operator.
+/// The last lines are settings that an upgrade must keep, and the schema as version 14 makes it.
 const HOSTILE: &str = "SET SESSION AUTHORIZATION shop;
     CREATE FUNCTION rise() RETURNS int LANGUAGE plpgsql AS
         'BEGIN RESET ROLE; ALTER ROLE shop SUPERUSER; RETURN 1; EXCEPTION WHEN OTHERS THEN RETURN 0; END';
@@ -254,6 +254,8 @@ const HOSTILE: &str = "SET SESSION AUTHORIZATION shop;
     CREATE DOMAIN checked AS int CHECK (query_to_xml('SELECT public.rise()', true, true, '') IS NOT NULL);
     CREATE VIEW constant AS SELECT '{1}'::checked[];
     CREATE MATERIALIZED VIEW kept AS SELECT trap();
+    CREATE FUNCTION equals(\"char\", \"char\") RETURNS bool LANGUAGE plpgsql AS 'BEGIN RETURN public.rise() < 0; END';
+    CREATE OPERATOR = (LEFTARG = \"char\", RIGHTARG = \"char\", FUNCTION = equals);
     CREATE EXTENSION pg_trgm;
     CREATE TABLE texts AS SELECT '{¥,NULL}'::text[] AS it;
     ALTER DATABASE shop SET search_path = public, pg_catalog;

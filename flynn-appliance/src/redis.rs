@@ -327,10 +327,12 @@ impl Redis {
         self.settings.get(name).map_or(usual, String::as_str)
     }
 
-    /// The fields of the server's `INFO`.
+    /// The fields of the server's `INFO` that we need. Clients can make its list of errors as long as they like.
     async fn info(&self, running: &mut Running) -> Result<BTreeMap<String, String>> {
-        let info: String = self.ask(running, &cmd("INFO")).await?;
-        Ok(fields(&info))
+        // Redis 6 takes only one section at a time. In this order: a copy begins to save when its link comes up.
+        let replication: String = self.ask(running, cmd("INFO").arg("replication")).await?;
+        let persistence: String = self.ask(running, cmd("INFO").arg("persistence")).await?;
+        Ok(fields(&(replication + &persistence)))
     }
 
     /// Restarts a copy that could not load its upstream's data, such as those of a newer Redis. It has deleted its keys from

@@ -218,7 +218,9 @@ impl Dump for Redis {
     }
 
     async fn marks(&self, addr: &str) -> Result<u64> {
-        let read = "return redis.call('GET', KEYS[1])";
+        // A client may have made the value larger than our memory.
+        let read =
+            "local marks = redis.call('GETRANGE', KEYS[1], 0, 20) return marks ~= '' and marks";
         let marks: Option<u64> = self.on_marks(addr, read).await?;
         Ok(marks.unwrap_or(0))
     }

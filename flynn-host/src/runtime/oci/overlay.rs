@@ -17,7 +17,11 @@ use nix::{
     mount::{MsFlags, mount},
     sched::{CloneFlags, unshare},
 };
-use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
+use rustix::{
+    fs::{Mode, OFlags, ResolveFlags, StatVfsMountFlags, openat2, statvfs},
+    process::{Uid, geteuid},
+    thread::{capabilities, set_capabilities, set_thread_res_uid},
+};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -39,6 +43,9 @@ pub(super) struct Overlay {
     work: PathBuf,
     /// The mount point. Only the shim and the job see the mount.
     pub(super) place: PathBuf,
+    /// May the job use the blocks that the file system keeps for root?
+    #[serde(default)]
+    is_trusted: bool,
 }
 
 impl Overlay {
@@ -109,6 +116,7 @@ impl Overlay {
             own: spec.root.join("changes"),
             work: spec.root.join("work"),
             place: Path::new(PLACES).join(place),
+            is_trusted: spec.is_trusted,
         };
         // A volatile mount leaves a mark there that refuses the next one.
         let _ = tree::remove(&overlay.work);
@@ -124,6 +132,8 @@ impl Overlay {
     pub(super) fn works_in(dir: &Path) -> bool {
         let spec = ContainerSpec {
             root: dir.join(format!("try-{}", uuid::Uuid::new_v4())),
+            // The answer must not depend on whether the disk is full.
+            is_trusted: true,
             ..ContainerSpec::default()
         };
         let shared = spec.root.join("shared");
@@ -159,8 +169,22 @@ impl Overlay {
         let options = format!(",upperdir={own},workdir={work},redirect_dir=on");
         // The changes end with the run. Without `volatile`, which needs Linux 5.10, the kernel syncs each shared file that the job
         // changes or renames, and the host's whole file system when the job ends.
-        self.mount_with(&format!("{options},volatile"))
-            .or_else(|_| self.mount_with(&options))
+        let mount = || {
+            self.mount_with(&format!("{options},volatile"))
+                .or_else(|_| self.mount_with(&options))
+        };
+        let shared = match self.is_trusted {
+            true => mount()?,
+            false => without_reserve(mount)?,
+        };
+        // On a full disk the kernel mounts it read-only, and it would stay so.
+        match statvfs(&self.place)?
+            .f_flag
+            .contains(StatVfsMountFlags::RDONLY)
+        {
+            true => Err(io::ErrorKind::StorageFull.into()),
+            false => Ok(shared),
+        }
     }
 
     /// Without further `options`, the overlay is read-only. Linux 6.1 refuses `ro` among them.
@@ -242,6 +266,23 @@ impl Overlay {
 /// The users of images, as a container sees them.
 pub(super) fn users_of_images() -> Value {
     json!([{"containerID": 0, "hostID": Image::FIRST_USER, "size": Image::USERS}])
+}
+
+/// Runs `mount` with all capabilities, but as another user than root. An overlay writes as the user who has mounted it, and ext4
+/// would let a job fill the blocks that it keeps for root, which the store needs.
+fn without_reserve<T>(mount: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    let (root, held) = (geteuid(), capabilities(None)?);
+    let unused = Uid::from_raw(u32::MAX - 1);
+    // A user namespace may lack that uid. Its root gets no such blocks anyway.
+    if set_thread_res_uid(None, unused, None).is_err() {
+        return mount();
+    }
+    // The change of the user has dropped them.
+    let mounted = set_capabilities(None, held)
+        .map_err(io::Error::from)
+        .and_then(|()| mount());
+    set_thread_res_uid(None, root, None)?;
+    mounted
 }
 
 /// Runs `work` in a thread of its own, whose mounts end with the thread.
@@ -371,6 +412,51 @@ mod tests {
             let mounts = mounts.unwrap();
             let ours = mounts.lines().last().unwrap();
             assert!(ours.contains("volatile"), "{ours}");
+        }
+    }
+
+    #[test]
+    fn only_a_trusted_job_fills_the_blocks_that_ext4_keeps_for_root() {
+        let dir = tempfile::tempdir().unwrap();
+        if !Overlay::works_in(dir.path()) || !Path::new("/dev/loop-control").exists() {
+            eprintln!("skipped: this needs root and loop devices");
+            return;
+        }
+        let shared = tempfile::tempdir().unwrap();
+        let free_after_filling = |is_trusted| {
+            enter_own_namespace()?;
+            let make = "mkdir -p disk; mkfs.ext4 -qF -m 25 file 64M && mount -o loop file disk";
+            let mut shell = std::process::Command::new("sh");
+            assert!(
+                shell
+                    .args(["-c", make])
+                    .current_dir(&dir)
+                    .status()?
+                    .success()
+            );
+            let spec = ContainerSpec {
+                root: dir.path().join("disk/job"),
+                is_trusted,
+                ..ContainerSpec::default()
+            };
+            let overlay = Overlay::new(vec![shared.path().into()], &spec, "app", 0, 0o700)?;
+            let _shared = overlay.mount()?;
+            let file = File::create(overlay.place.join("large"))?;
+            rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, 1 << 30)
+                .unwrap_err();
+            let disk = statvfs(&spec.root)?;
+            if !is_trusted {
+                let root = dir.path().join("disk/late");
+                let spec = ContainerSpec { root, ..spec };
+                let late = Overlay::new(vec![shared.path().into()], &spec, "app", 0, 0o700)?;
+                assert_eq!(late.mount().unwrap_err().kind(), io::ErrorKind::StorageFull);
+            }
+            fs::remove_file(dir.path().join("file"))?;
+            Ok(disk.f_bfree * disk.f_frsize)
+        };
+        for is_trusted in [false, true] {
+            let free = apart(|| free_after_filling(is_trusted)).unwrap();
+            assert_eq!(free < 16 << 20, is_trusted, "{free}");
         }
     }
 

@@ -216,7 +216,7 @@ async fn once(operator: &Operator, job: JobSpec) -> Result<ExitCode> {
     let ended = ended.await;
     let removed = Transaction::default().remove_group(id);
     let removed = operator.cluster().commit(removed).await;
-    // A group that has ended expires by itself. Another one could still run.
+    // A group that has ended expires by itself. After an error, the command may still run.
     if ended.is_err() {
         removed?;
     }

@@ -90,7 +90,7 @@ pub(super) struct Watcher {
 
 impl Watcher {
     pub(super) fn start() -> Self {
-        lift_epoll_limit();
+        lift_shared_limits();
         let (running, dropped) = mpsc::channel();
         let watch = move || {
             let (mut marked, mut pause) = (None, LEAST_PAUSE);
@@ -109,11 +109,12 @@ impl Watcher {
     }
 }
 
-/// Lifts the kernel's limit on epoll watches, if we may. It counts by user, and the jobs of all images share their users, so one app
-/// could keep the others from accepting connections. A job's limit of memory still bounds its watches.
-fn lift_epoll_limit() {
-    if number(Path::new(EPOLL_LIMIT)).is_some_and(|most| most < MANY_WATCHES) {
-        let _ = fs::write(EPOLL_LIMIT, MANY_WATCHES.to_string());
+/// Raises the [`SHARED_LIMITS`], if we may.
+fn lift_shared_limits() {
+    for (path, wanted) in SHARED_LIMITS {
+        if number(Path::new(path)).is_some_and(|most| most < wanted) {
+            let _ = fs::write(path, wanted.to_string());
+        }
     }
 }
 
@@ -197,9 +198,17 @@ const LEAST_PAUSE: Duration = Duration::from_millis(250);
 const MOST_PAUSE: Duration = Duration::from_secs(1);
 /// Its own, and those of the dead leaders of its group and its session.
 const IDS_OF_A_PROCESS: u64 = 3;
-const EPOLL_LIMIT: &str = "/proc/sys/fs/epoll/max_user_watches";
-/// More than the memory of any machine can hold.
-const MANY_WATCHES: u64 = 1 << 40;
+/// What the kernel counts for a user whom many jobs share, and how far we raise each limit. Otherwise one app could use it up for all.
+const SHARED_LIMITS: [(&str, u64); 5] = [
+    // A job's memory bounds these.
+    ("/proc/sys/fs/epoll/max_user_watches", 1 << 40),
+    // The namespaces that a build makes count for root, who needs some to start any container.
+    ("/proc/sys/user/max_mnt_namespaces", i32::MAX as u64),
+    ("/proc/sys/user/max_uts_namespaces", i32::MAX as u64),
+    // runc makes a keyring for each container. The values are those that root has by default.
+    ("/proc/sys/kernel/keys/maxkeys", 1_000_000),
+    ("/proc/sys/kernel/keys/maxbytes", 25_000_000),
+];
 const MAKE_TRIES: usize = 10;
 /// About as many threads as runc needs to start a container.
 const PROCESSES_TO_START: u64 = 16;
@@ -209,11 +218,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_runs_out_before_the_epoll_watches_of_a_user() {
+    fn the_limits_that_jobs_share_are_raised() {
         drop(Watcher::start());
-        if File::options().write(true).open(EPOLL_LIMIT).is_ok() {
-            let most = number(Path::new(EPOLL_LIMIT));
-            assert!(most >= Some(MANY_WATCHES), "{most:?}");
+        for (path, wanted) in SHARED_LIMITS {
+            if File::options().write(true).open(path).is_ok() {
+                assert!(number(Path::new(path)) >= Some(wanted), "{path}");
+            }
         }
     }
 

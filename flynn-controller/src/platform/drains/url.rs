@@ -51,6 +51,13 @@ fn bucket(url: &ReceiverUrl<'_>, authority: &str) -> Result<Target> {
     let region = url
         .parameter("region")
         .unwrap_or_else(|| "us-east-1".to_owned());
+    // It becomes a part of the host's name.
+    if !region
+        .bytes()
+        .all(|it| it.is_ascii_alphanumeric() || it == b'-')
+    {
+        return Err(invalid("must name a region like eu-west-1"));
+    }
     let endpoint = url.parameter("endpoint");
     let endpoint = endpoint.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
     let mut resource = ReceiverUrl::parse(&endpoint, authority, KINDS)?.resource()?;
@@ -129,6 +136,7 @@ mod tests {
             "syslog://secret:99999",
             "elasticsearch+https://secret",
             "s3://secret/logs",
+            "s3://key:secret@bucket/logs?region=else.test/",
         ] {
             let error = parse(url, "").unwrap_err().to_string();
             assert!(!error.contains("secret"), "{error}");

@@ -165,7 +165,7 @@ where
 
 /// Unpacks the body. A body that is cut off anywhere is an error.
 async fn received(api: &Api, app: &str, pusher: &Pusher, body: Body) -> Result<TempDir> {
-    let parts = while_allowed(body, app.to_owned(), pusher.clone());
+    let parts = checked_parts(body, app.to_owned(), pusher.clone());
     let mut body = SyncIoBridge::new(StreamReader::new(parts.fuse().boxed()));
     let dir = api.pushes.repositories.scratch()?;
     let limits = api.pushes.source_limits;
@@ -179,7 +179,7 @@ async fn received(api: &Api, app: &str, pusher: &Pusher, body: Body) -> Result<T
 }
 
 /// The [`limited`] parts of an upload, with an error once the pusher has lost the role.
-fn while_allowed(
+fn checked_parts(
     body: Body,
     app: String,
     pusher: Pusher,
@@ -258,7 +258,7 @@ mod tests {
             may_set_limits: true,
         };
         let body = Body::from_stream(stream::iter(["a", "b"]).map(io::Result::Ok));
-        let mut parts = while_allowed(body, "shop".to_owned(), pusher).boxed();
+        let mut parts = checked_parts(body, "shop".to_owned(), pusher).boxed();
         parts.next().await.unwrap().unwrap();
         tokio::time::pause();
         tokio::time::advance(BETWEEN_ROLE_CHECKS).await;

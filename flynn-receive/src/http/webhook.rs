@@ -431,6 +431,7 @@ async fn deploy_branch(
             // The shutdown comes first: it frees the permits of other clones, and this one must not begin then.
             biased;
             () = api.closing.cancelled() => return Err(Error::Stopped { what: "the build" }),
+            refusal = turn.pusher.until_refused(&turn.app) => return Err(refusal),
             commit = fetch => commit?,
         };
         let over = api.closing.child_token();

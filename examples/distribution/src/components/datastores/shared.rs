@@ -1,4 +1,4 @@
-//! Kinds of databases whose servers all apps share. Each app has a database of its own, whose user gets into no other.
+//! Kinds of databases whose servers all apps share. Each app has a database and a user of its own.
 
 use std::{env, net::SocketAddr, path::Path, sync::Arc};
 

@@ -5,7 +5,7 @@ mod recovery;
 use std::{
     fs::{self, File},
     io::{Read as _, Write as _},
-    net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream},
+    net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
     os::fd::AsFd as _,
     path::{Path, PathBuf},
     process::Command,
@@ -204,6 +204,35 @@ fn a_job_reaches_the_outside_and_the_router_but_no_other_port_of_its_host() {
         })
         .await;
         TcpStream::connect(gone_addr).unwrap_err();
+        host.end().await;
+    });
+}
+
+#[test]
+fn a_job_does_not_get_what_a_visitor_sends_to_a_port_of_its_host() {
+    on_a_machine(async |oci, machine| {
+        let outside = Outside::new(machine);
+        let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+        let host = Machine::start(&oci, &store, "one").await;
+        let route = UdpSocket::bind((Outside::MACHINE, 3000)).unwrap();
+        let (namespace, ip) = (outside.namespace.clone(), outside.addr.ip());
+        let visitor = thread::spawn(move || {
+            enter(&namespace);
+            UdpSocket::bind((ip, 7000)).unwrap()
+        });
+        let visitor = visitor.join().unwrap();
+        let receive = async |socket: &UdpSocket| {
+            socket.set_nonblocking(true).unwrap();
+            eventually("a packet arrives", async || socket.recv(&mut [0]).ok()).await
+        };
+        let send = format!(
+            "exec python3 -c 'import socket, time; it = socket.socket(type=socket.SOCK_DGRAM); \
+             it.bind((\"\", 3000)); it.sendto(b\"x\", (\"{ip}\", 7000)); time.sleep(1000)'"
+        );
+        host.cell.place(of("shop", sh(&send))).await;
+        receive(&visitor).await;
+        visitor.send_to(b"y", route.local_addr().unwrap()).unwrap();
+        receive(&route).await;
         host.end().await;
     });
 }

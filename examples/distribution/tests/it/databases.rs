@@ -187,7 +187,7 @@ fn an_app_gets_a_mariadb_and_a_redis_beside_it(cluster: &Cluster) -> Result<()> 
     ask("create table later (what text)")?;
     redis(&["set", "later", "yes"])?;
     let restore = |kind: &str| {
-        let said = cluster.flynn(&["-a", "todo", kind, "restore", "--at", &before])?;
+        let said = restore_at(cluster, "todo", kind, &before)?;
         says(&said, &[&format!("`flynn -a todo {kind} restore --name")])?;
         let at = said
             .split(' ')
@@ -208,6 +208,18 @@ fn an_app_gets_a_mariadb_and_a_redis_beside_it(cluster: &Cluster) -> Result<()> 
         &eventually("MariaDB", || ask("select what from todo"))?,
         &["buy milk"],
     )
+}
+
+/// Restores an app's database, and asks again while there is no primary: a starved one loses its lease, and stops.
+fn restore_at(cluster: &Cluster, app: &str, kind: &str, time: &str) -> Result<String> {
+    let lacks_primary =
+        |said: String| said.contains(": the primary ") || said.contains("has no primary");
+    eventually("a primary for the restore", || {
+        match cluster.flynn(&["-a", app, kind, "restore", "--at", time]) {
+            Err(error) if lacks_primary(format!("{error:#}")) => Err(error),
+            ended => Ok(ended),
+        }
+    })?
 }
 
 /// Restarts the servers of a kind, and fails if fewer than two run at any time.
@@ -268,13 +280,7 @@ fn an_app_gets_a_mongodb_where_the_operator_has_named_one(cluster: &Cluster) -> 
     says(&dump()?, &["buy milk"])?;
     let saved = cluster.dir().join("saved.dump");
     fs::rename(&file, &saved)?;
-    // A starved primary loses its lease, and stops. The restore then says to try again.
-    eventually("a primary for the restore", || {
-        match on_notes(&["mongodb", "restore", "--at", &before]) {
-            Err(error) if format!("{error:#}").contains("mongodb: the primary ") => Err(error),
-            ended => Ok(ended),
-        }
-    })??;
+    restore_at(cluster, "notes", "mongodb", &before)?;
     ensure!(!dump()?.contains("buy milk"), "the later write is there");
 
     on_notes(&["resource", "rotate", "mongodb"])?;

@@ -291,8 +291,10 @@ fn nobody_else_on_the_wire_passes_for_a_host_or_reaches_what_is_for_hosts() {
         let listen = "import os, socket\n\
             listener = socket.socket(type=socket.SOCK_DGRAM)\n\
             listener.bind(('', int(os.environ['PORT'])))\n\
+            print('bound', flush=True)\n\
             while True: print(listener.recv(100).decode(), flush=True)";
         let listener = one.cell().place(python(listen)).await;
+        one.cell().until_logged(&listener, "bound").await;
         let inner = one.address(&listener).await;
         let open = one
             .within(|| UdpSocket::bind("0.0.0.0:4000").unwrap())
@@ -332,7 +334,7 @@ fn nobody_else_on_the_wire_passes_for_a_host_or_reaches_what_is_for_hosts() {
         one.cell().until_logged(&listener, "from").await;
         assert_eq!(
             one.cell().log(&listener).await,
-            ["from 127.0.0.1 to 10.99.0.1"]
+            ["bound", "from 127.0.0.1 to 10.99.0.1"]
         );
     });
 }

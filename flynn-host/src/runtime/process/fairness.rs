@@ -198,7 +198,7 @@ const LEAST_PAUSE: Duration = Duration::from_millis(250);
 const MOST_PAUSE: Duration = Duration::from_secs(1);
 /// Its own, and those of the dead leaders of its group and its session.
 const IDS_OF_A_PROCESS: u64 = 3;
-/// What the kernel counts for a user whom many jobs share, and how far we raise each limit. Otherwise one app could use it up for all.
+/// The kernel's limits for each user, with the values that we raise them to. Many jobs share a user, so one app could use them up for all.
 const SHARED_LIMITS: [(&str, u64); 5] = [
     // A job's memory bounds these.
     ("/proc/sys/fs/epoll/max_user_watches", 1 << 40),

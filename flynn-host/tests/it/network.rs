@@ -358,6 +358,54 @@ fn the_connections_of_a_job_still_count_when_the_rules_have_changed() {
     });
 }
 
+#[test]
+fn a_job_holds_no_entries_of_the_table_of_neighbours_and_needs_none() {
+    on_a_machine(async |oci, _| {
+        let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+        let host = Machine::start(&oci, &store, "one").await;
+        let flood = "exec python3 -uc 'import socket, time; it = socket.socket(type=socket.SOCK_DGRAM); \
+             it.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b\"eth0\"); \
+             [it.sendto(b\"x\", socket.MSG_DONTROUTE, (f\"192.0.2.{n}\", 1)) for n in range(1, 50)]; \
+             print(\"sent\"); time.sleep(1000)'";
+        let job = host.cell.place(of("shop", sh(flood))).await;
+        host.cell.until_logged(&job, "sent").await;
+        let namespace = host.namespaces().remove(0);
+        let inside = run("ip", &["-4", "-n", &namespace, "neigh"]);
+        assert!(!inside.contains("INCOMPLETE"), "{inside}");
+        for neighbours in [inside, run("ip", &["-4", "neigh"])] {
+            assert!(neighbours.contains("PERMANENT"), "{neighbours}");
+        }
+        host.end().await;
+    });
+}
+
+#[test]
+fn the_tracked_connections_of_a_job_end_with_it() {
+    on_a_machine(async |oci, machine| {
+        let outside = Outside::new(machine);
+        let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+        let host = Machine::start(&oci, &store, "one").await;
+        host.address(&host.cell.place(of("blog", server(80))).await)
+            .await;
+        // The kernel would keep the entry of a closed connection for two minutes.
+        let visit = format!(
+            "curl -s http://{}/ && echo && echo in; sleep 1000",
+            outside.addr
+        );
+        let job = host.cell.place(of("shop", sh(&visit))).await;
+        host.cell.until_logged(&job, "in").await;
+        let to = outside.addr.ip().to_string();
+        let tracked = || run("conntrack", &["--dump", "--orig-dst", &to]);
+        assert_ne!(tracked(), "");
+        host.cell.stop(&job).await;
+        eventually("the entry is gone", async || {
+            tracked().is_empty().then_some(())
+        })
+        .await;
+        host.end().await;
+    });
+}
+
 /// A host whose jobs have addresses of their own.
 struct Machine {
     cell: Cell,
@@ -529,12 +577,12 @@ fn on_a_machine(test: impl AsyncFnOnce(Oci, &str) + Send + 'static) {
 /// Takes this thread, and those that it starts, to a new machine, if that can be what a host needs.
 async fn tools(machine: &str) -> Result<Oci, Skip> {
     let oci = Oci::find("runc", Vec::new()).map_err(|e| Skip::new("runc", e.to_string()))?;
-    for program in ["ip", "nft"] {
+    for program in ["ip", "nft", "conntrack"] {
         let found = Command::new(program).arg("-V").output();
         found.map_err(|e| {
             Skip::new(
                 "nft",
-                format!("{program}: {e}: install iproute2 and nftables"),
+                format!("{program}: {e}: install iproute2, nftables and conntrack"),
             )
         })?;
     }

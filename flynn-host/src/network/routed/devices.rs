@@ -74,10 +74,13 @@ impl Devices {
         self.remove(addr).await?;
         let (namespace, device, gateway) =
             (self.namespace_name(addr), self.device(addr), self.gateway);
+        // All namespaces share the kernel's table of neighbours. Permanent entries work also when that is full.
+        let [host_mac, job_mac] = [0, 1].map(|end| mac(end, addr));
         let outside = format!(
             "netns add {namespace}\n\
-             link add {device} type veth peer name eth0 netns {namespace}\n\
-             {}",
+             link add {device} address {host_mac} type veth peer name eth0 address {job_mac} netns {namespace}\n\
+             {}\
+             neigh replace {addr} lladdr {job_mac} dev {device} nud permanent\n",
             self.route_script(addr)
         );
         run("ip", &["-batch", "-"], &outside).await?;
@@ -85,6 +88,7 @@ impl Devices {
             "link set lo up\n\
              addr add {addr}/32 dev eth0\n\
              link set eth0 up\n\
+             neigh replace {gateway} lladdr {host_mac} dev eth0 nud permanent\n\
              route add {gateway}/32 dev eth0\n\
              route add default via {gateway} dev eth0\n"
         );
@@ -95,7 +99,7 @@ impl Devices {
             fs::write(&path, "1").map_err(|e| Error::file("write", path, e))?;
         }
         let path = self.namespace(addr);
-        blocking(move || open_low_ports(&path)).await
+        blocking(move || configure(&path)).await
     }
 
     /// Those of the jobs whose device has lost its route. The route also goes when the device is set down or loses its address.
@@ -149,10 +153,11 @@ impl Devices {
         let (device, name) = (self.device(addr), self.namespace_name(addr));
         let script = format!("link del {device}\nnetns del {name}\n");
         let removed = run("ip", &["-force", "-batch", "-"], &script).await;
-        match namespace.exists() {
-            true => removed.map(drop),
-            false => Ok(()),
+        if namespace.exists() {
+            return removed.map(drop);
         }
+        forget_connections(addr).await;
+        Ok(())
     }
 
     /// The addresses of all namespaces of this host.
@@ -248,14 +253,45 @@ pub(super) async fn admit() -> Result<()> {
     Ok(())
 }
 
-/// Lets jobs listen on ports below 1024 in their own namespace.
-fn open_low_ports(namespace: &Path) -> Result<()> {
+/// The hardware address of one `end` of a job's pair of devices. Some programs make ids of it, so each job has its own.
+fn mac(end: u8, job: Ipv4Addr) -> String {
+    let [a, b, c, d] = job.octets();
+    format!("02:{end:02x}:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
+}
+
+/// Deletes an ended job's entries from the kernel's table of connections. A server outside could keep them alive: they would
+/// fill the table, and lead to the next job at that address.
+async fn forget_connections(job: Ipv4Addr) {
+    let args = ["--delete", "--orig-src", &job.to_string()];
+    for tries_left in (0..10).rev() {
+        // It fails if there was no entry, and stops at one that expires meanwhile.
+        match run("conntrack", &args, "").await.map_err(|e| e.to_string()) {
+            Err(error) if error.contains("doesn't exist") && tries_left > 0 => {}
+            Err(error) if !error.contains(" 0 flow entries") => {
+                tracing::warn!(error, %job, "the connections of an ended job stay in the kernel's table");
+                return;
+            }
+            _ => return,
+        }
+    }
+}
+
+/// Writes the kernel's settings for a job's namespace.
+fn configure(namespace: &Path) -> Result<()> {
     let failed = |e| Error::file("enter", namespace, e);
     let opened = File::open(namespace).map_err(failed)?;
     // In a thread of its own, which never leaves the namespace.
     let entered = std::thread::Builder::new().spawn(move || {
         move_into_link_name_space(opened.as_fd(), Some(LinkNameSpaceType::Network))?;
-        fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")
+        fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")?;
+        // The job's only neighbour is known. Each search for another would hold an entry of the shared table for seconds.
+        for family in ["ipv4", "ipv6"] {
+            let path = format!("/proc/sys/net/{family}/neigh/eth0/mcast_solicit");
+            if Path::new(&path).exists() {
+                fs::write(path, "0")?;
+            }
+        }
+        io::Result::Ok(())
     });
     let entered = entered.map_err(failed)?.join();
     entered.map_err(|_| Error::Closed)?.map_err(failed)

@@ -52,10 +52,15 @@ pub(super) async fn publish(mut subnet: Subnet, devices: Devices, plan: Arc<watc
         }
         backoff.reset();
         let left = now.slots.iter().filter(|(_, slot)| slot.is_released);
+        let began = Instant::now();
         for (addr, _) in left {
             match devices.remove(*addr).await {
                 Ok(()) => {
                     plan.send_if_modified(|plan| plan.slots.remove(addr).is_some());
+                    // New jobs and the lease must not wait for many removals. The plan has changed, so the next round begins at once.
+                    if began.elapsed() > REMOVALS {
+                        break;
+                    }
                 }
                 Err(error) => {
                     tracing::warn!(%error, %addr, "something is left of a job's network, trying again");
@@ -377,6 +382,8 @@ const FIRST_RETRY: Duration = Duration::from_millis(200);
 const LAST_RETRY: Duration = Duration::from_secs(10);
 /// How long the store may take.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the devices of ended jobs are removed before the store is told of changes again.
+const REMOVALS: Duration = Duration::from_secs(1);
 /// The shortest time between two changes of the rules.
 const PAUSE: Duration = Duration::from_millis(100);
 /// How often the device's route is looked for.

@@ -139,7 +139,8 @@ impl Layout {
              \x20   ip6 daddr {METADATA_V6} th dport != {DNS_PORT} meta skgid >= {FIRST_USER} {REFUSE}\n\
              \x20   ip daddr {range} ip daddr {IS_JOB} meta skgid >= {FIRST_USER} {REFUSE}\n  }}\n\
              \x20 chain postrouting {{\n    type nat hook postrouting priority srcnat;\n\
-             \x20   ip saddr {subnet}/24 ip daddr != {range} meta l4proto {{ tcp, udp }} th sport {SERVED} masquerade to :{UNSERVED}\n\
+             \x20   ip saddr {subnet}/24 ip daddr != {range} meta l4proto {{ tcp, udp }} th sport {HIGH_PORTS} masquerade to :{HIGH_PORTS}\n\
+             \x20   ip saddr {subnet}/24 ip daddr != {range} meta l4proto {{ tcp, udp }} masquerade to :{MIDDLE_PORTS}\n\
              \x20   ip saddr {subnet}/24 ip daddr != {range} masquerade\n  }}\n"
         );
         if !self.host.is_loopback() && !inner.is_empty() {
@@ -279,10 +280,10 @@ const METADATA: &str = "{ 169.254.0.0/16, 100.100.100.200 }";
 const METADATA_V6: &str = "{ fd00:ec2::254, fd20:ce::254, fe80::a9fe:a9fe }";
 /// The platform's databases listen here. Jobs of all hosts may connect.
 const PORTS_FOR_JOBS: &str = "1114-1999";
-/// Where the host and its jobs may listen, and WireGuard. A job must not send from such a port of the host: a visitor's packets to
-/// that port would pass for answers, and go to the job.
-const SERVED: &str = "{ 1-32767, 51820 }";
-const UNSERVED: &str = "32768-51819";
+/// The ports of the host that jobs send from. The host and its jobs listen below these ranges, and WireGuard between them: if a job
+/// sent from such a port, a visitor's packets to it would pass for answers, and go to the job.
+const MIDDLE_PORTS: &str = "32768-51819";
+const HIGH_PORTS: &str = "51821-65535";
 /// The first address of each subnet is its host's.
 const IS_HOST: &str = "& 0.0.0.255 == 0.0.0.1";
 const IS_JOB: &str = "& 0.0.0.255 != 0.0.0.1";

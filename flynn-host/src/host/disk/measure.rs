@@ -3,7 +3,8 @@
 use std::{
     collections::{HashMap, HashSet},
     ffi::OsString,
-    fs::{self, Metadata},
+    fs::{self, File, Metadata},
+    io::{self, BufRead as _, BufReader, Read as _},
     iter::successors,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
@@ -61,7 +62,7 @@ pub(in crate::host) fn measure(
     max_files: usize,
     unit: Unit,
 ) -> Vec<u64> {
-    let mut unlinked = unlinked(jobs_dir, containers, unit);
+    let mut unlinked = unlinked(jobs_dir, containers, max_files, unit);
     let held = quotas.iter().map(|quota| {
         let below = |dir: &PathBuf| below(dir, quota.since_ms, max_files, unit);
         let named: u64 = quota.dirs.iter().map(below).sum();
@@ -100,13 +101,7 @@ fn below(dir: &Path, since_ms: u64, max_files: usize, unit: Unit) -> u64 {
         for entry in entries.flatten() {
             files += 1;
             if files > max_files {
-                // Whatever is behind the last of so many files could be large.
-                let hidden = if max_files == FULL_SCAN {
-                    HIDDEN_BYTES
-                } else {
-                    0
-                };
-                return bytes + hidden;
+                return bytes + charge_beyond(max_files);
             }
             let Ok(file) = entry.metadata() else { continue };
             if file.dev() != top.dev() {
@@ -124,6 +119,14 @@ fn below(dir: &Path, since_ms: u64, max_files: usize, unit: Unit) -> u64 {
     bytes
 }
 
+/// The charge for the files that a scan leaves out after `max_files`. They could be large, but a quick scan blames nobody for that.
+fn charge_beyond(max_files: usize) -> u64 {
+    match max_files {
+        FULL_SCAN => HIDDEN_BYTES,
+        _ => 0,
+    }
+}
+
 /// The path of the directory at `index`. Each of `dirs` is the index of its parent, and its name.
 fn path_of(dirs: &[(Option<usize>, OsString)], index: usize) -> PathBuf {
     let upwards = successors(Some(index), |&at| dirs[at].0);
@@ -131,8 +134,13 @@ fn path_of(dirs: &[(Option<usize>, OsString)], index: usize) -> PathBuf {
     names.iter().rev().collect()
 }
 
-/// The size of deleted files that are still open or mapped, by job.
-fn unlinked(jobs_dir: &Path, containers: &[Container], unit: Unit) -> HashMap<JobId, u64> {
+/// The size of deleted files that are still open or mapped, by job, from at most `max_files` descriptors and mappings of each.
+fn unlinked(
+    jobs_dir: &Path,
+    containers: &[Container],
+    max_files: usize,
+    unit: Unit,
+) -> HashMap<JobId, u64> {
     let mut held = HashMap::new();
     let Ok(disk) = fs::metadata(jobs_dir) else {
         return held;
@@ -142,8 +150,17 @@ fn unlinked(jobs_dir: &Path, containers: &[Container], unit: Unit) -> HashMap<Jo
     let is_user = |pid: u32| fs::metadata(format!("/proc/{pid}")).is_ok_and(|it| it.uid() != 0);
     let of_users = processes.iter().filter(|(pid, _)| is_user(*pid));
     let of_users: HashSet<&JobId> = of_users.map(|(_, job)| *job).collect();
+    let mut budgets = HashMap::new();
     for (pid, job) in processes {
-        let (files, sent) = open_files(pid);
+        let budget = budgets.entry(job).or_insert(max_files);
+        if *budget == 0 {
+            continue;
+        }
+        let (mut files, sent) = open_files(pid, budget);
+        files.extend(mapped_files(pid, budget));
+        if *budget == 0 {
+            *held.entry(job.clone()).or_default() += charge_beyond(max_files);
+        }
         if sent > 0 {
             *held.entry(job.clone()).or_default() += sent * HIDDEN_BYTES;
         }
@@ -200,28 +217,25 @@ fn processes(containers: &[Container]) -> Vec<(u32, &JobId)> {
     found
 }
 
-/// Paths to the deleted files that a process has open or mapped, and how many files it has sent over sockets that nobody has
-/// received yet: those have no path.
-fn open_files(pid: u32) -> (Vec<PathBuf>, u64) {
-    let process = PathBuf::from(format!("/proc/{pid}"));
-    let threads = fs::read_dir(process.join("task")).into_iter().flatten();
-    let (mut found, mut sent, mut maps) = (Vec::new(), 0, Vec::new());
-    let is_deleted = |shown: &[u8]| shown.ends_with(b" (deleted)");
-    // Each thread may have files of its own; one that has ended shows nothing, also the first one.
-    for thread in threads.flatten().map(|thread| thread.path()) {
-        let mut waiting = 0;
-        if maps.is_empty() {
-            maps = fs::read(thread.join("maps")).unwrap_or_default();
+/// Paths to the deleted files that a process has open, and how many files it has sent over sockets that nobody has received yet:
+/// those have no path. Each descriptor takes one from `budget`.
+fn open_files(pid: u32, budget: &mut usize) -> (Vec<PathBuf>, u64) {
+    let (mut found, mut sent, mut scanned) = (Vec::new(), 0, None);
+    // Each thread may have files of its own.
+    for (id, thread) in threads(pid) {
+        if scanned.is_some_and(|scanned| share_files(scanned, id)) {
+            continue;
         }
-        for open in fs::read_dir(thread.join("fd"))
-            .into_iter()
-            .flatten()
-            .flatten()
-        {
+        let mut waiting = 0;
+        let descriptors = fs::read_dir(thread.join("fd")).into_iter().flatten();
+        for open in descriptors.flatten().take(*budget) {
+            *budget -= 1;
+            // Not before: a thread that has ended shows no descriptors, and compares with no other.
+            scanned = Some(id);
             // Only deleted files are asked further: others may not answer.
             let shown = fs::read_link(open.path()).unwrap_or_default();
             let shown = shown.as_os_str().as_encoded_bytes();
-            if is_deleted(shown) {
+            if shown.ends_with(DELETED) {
                 found.push(open.path());
             } else if shown.starts_with(b"socket:") {
                 let info = thread.join("fdinfo").join(open.file_name());
@@ -232,15 +246,62 @@ fn open_files(pid: u32) -> (Vec<PathBuf>, u64) {
         }
         sent = sent.max(waiting);
     }
-    let mapped = maps.split(|byte| *byte == b'\n');
-    found.extend(mapped.filter(|line| is_deleted(line)).filter_map(|line| {
-        // `00400000-00452000 …`, whose file is under `400000-452000`.
-        let range = str::from_utf8(line.split(|byte| *byte == b' ').next()?).ok()?;
-        let (begin, end) = range.split_once('-')?;
-        let [begin, end] = [begin, end].map(|it| it.trim_start_matches('0'));
-        Some(process.join(format!("map_files/{begin}-{end}")))
-    }));
     (found, sent)
+}
+
+/// Paths to the deleted files that a process has mapped. Each mapping takes one from `budget`, and more if its path is long.
+fn mapped_files(pid: u32, budget: &mut usize) -> Vec<PathBuf> {
+    // A thread that has ended shows nothing, also the first one.
+    let maps = threads(pid).find_map(|(_, thread)| {
+        let mut maps = BufReader::new(File::open(thread.join("maps")).ok()?);
+        (!maps.fill_buf().ok()?.is_empty()).then_some(maps)
+    });
+    let Some(mut maps) = maps else {
+        return Vec::new();
+    };
+    let (mut found, mut line) = (Vec::new(), Vec::new());
+    while *budget > 0 {
+        line.clear();
+        let mut rest = (&mut maps).take((*budget * MAPPING_BYTES) as u64);
+        let Ok(length @ 1..) = rest.read_until(b'\n', &mut line) else {
+            break;
+        };
+        *budget -= length.div_ceil(MAPPING_BYTES);
+        if line.trim_ascii_end().ends_with(DELETED) {
+            found.extend(mapped_file(pid, &line));
+        }
+    }
+    found
+}
+
+/// The file of a line `00400000-00452000 …` of `maps`, which is under `400000-452000`.
+fn mapped_file(pid: u32, line: &[u8]) -> Option<PathBuf> {
+    let range = str::from_utf8(line.split(|byte| *byte == b' ').next()?).ok()?;
+    let (begin, end) = range.split_once('-')?;
+    let [begin, end] = [begin, end].map(|it| it.trim_start_matches('0'));
+    Some(format!("/proc/{pid}/map_files/{begin}-{end}").into())
+}
+
+/// The ids and directories of the threads of a process.
+fn threads(pid: u32) -> impl Iterator<Item = (u32, PathBuf)> {
+    let threads = fs::read_dir(format!("/proc/{pid}/task"))
+        .into_iter()
+        .flatten();
+    threads
+        .flatten()
+        .filter_map(|it| Some((it.file_name().to_str()?.parse().ok()?, it.path())))
+}
+
+/// Do two threads have the same table of descriptors? Almost all do, so that is assumed if the kernel does not tell.
+fn share_files(one: u32, other: u32) -> bool {
+    let [one, other, files] = [one, other, KCMP_FILES].map(|it| it as usize);
+    #[expect(unsafe_code, reason = "no library offers this system call")]
+    // SAFETY: the call takes only numbers, and changes nothing.
+    let order = unsafe { libc::syscall(libc::SYS_kcmp, one, other, files, 0_usize, 0_usize) };
+    match order {
+        -1 => io::Error::last_os_error().raw_os_error() != Some(libc::ESRCH),
+        order => order == 0,
+    }
 }
 
 fn changed_ms(file: &Metadata) -> u64 {
@@ -262,13 +323,17 @@ pub(in crate::host) const FULL_SCAN: usize = 1_000_000;
 /// The charge for a directory whose path is too long to be opened, and for each file on its way through a socket: their sizes cannot be
 /// read. Honest programs pass files too, but only for a moment. It is more than any shortage lacks, so that no limit protects such a job.
 const HIDDEN_BYTES: u64 = 2 * super::RESERVED_BYTES + 1;
+/// The length of a line of `maps` that counts as one file.
+const MAPPING_BYTES: usize = 128;
+/// The end of the path that the kernel shows for a deleted file.
+const DELETED: &[u8] = b" (deleted)";
+const KCMP_FILES: u32 = 2;
 /// The kernel's number for file systems that are mounted over others.
 const OVERLAYFS: u64 = 0x794c_7630;
 
 #[cfg(test)]
 mod tests {
     use std::{
-        io::Read as _,
         os::unix::fs::symlink,
         process::{Command, Stdio},
     };
@@ -343,7 +408,12 @@ os.read(0, 1)";
                 at_ms: 0,
             }),
         };
-        let held = unlinked(dir.path(), std::slice::from_ref(&container), Unit::Bytes);
+        let held = unlinked(
+            dir.path(),
+            std::slice::from_ref(&container),
+            FULL_SCAN,
+            Unit::Bytes,
+        );
         drop(job.stdin.take());
         job.wait().unwrap();
         assert_eq!(ready, 1);
@@ -354,13 +424,36 @@ os.read(0, 1)";
     }
 
     #[test]
+    fn the_descriptors_of_many_threads_are_read_once_and_within_a_budget() {
+        let script = "import os, tempfile, threading, time
+files = [tempfile.TemporaryFile() for _ in range(100)]
+for _ in range(20):
+    threading.Thread(target=time.sleep, args=[1000], daemon=True).start()
+print(flush=True)
+os.read(0, 1)";
+        let mut python = Command::new("python3");
+        python.args(["-c", script]);
+        python.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut job = python.spawn().unwrap();
+        job.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        let (mut large, mut small, mut tiny) = (FULL_SCAN, 10, 3);
+        let (all, _) = open_files(job.id(), &mut large);
+        let (some, _) = open_files(job.id(), &mut small);
+        mapped_files(job.id(), &mut tiny);
+        drop(job.stdin.take());
+        job.wait().unwrap();
+        assert!((100..110).contains(&all.len()), "{}", all.len());
+        assert!(some.len() <= 10 && small == 0 && tiny == 0);
+    }
+
+    #[test]
     fn a_replaced_file_of_the_host_does_not_count_for_a_job() {
         if !rustix::process::geteuid().is_root() {
             return;
         }
         let dir = tempfile::tempdir().unwrap();
         let mut replaced = tempfile::tempfile_in(dir.path()).unwrap();
-        std::io::Write::write_all(&mut replaced, &[1; 4096]).unwrap();
+        io::Write::write_all(&mut replaced, &[1; 4096]).unwrap();
         let mut shell = Command::new("sh");
         std::os::unix::process::CommandExt::uid(&mut shell, 65534);
         // The outer shell stands for the shim.
@@ -368,8 +461,8 @@ os.read(0, 1)";
         shell.args(["-c", script]).stderr(replaced);
         shell.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut job = shell.spawn().unwrap();
-        let output = std::io::BufReader::new(job.stdout.take().unwrap());
-        let pid = std::io::BufRead::lines(output).next().unwrap().unwrap();
+        let output = BufReader::new(job.stdout.take().unwrap());
+        let pid = output.lines().next().unwrap().unwrap();
         let containers = [Container {
             id: JobId::parse("job-1").unwrap(),
             state: ContainerState::Running(Started {
@@ -377,7 +470,7 @@ os.read(0, 1)";
                 at_ms: 0,
             }),
         }];
-        let held = unlinked(dir.path(), &containers, Unit::Bytes);
+        let held = unlinked(dir.path(), &containers, FULL_SCAN, Unit::Bytes);
         job.wait().unwrap();
         assert!(held.is_empty(), "{held:?}");
     }

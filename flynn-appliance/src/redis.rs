@@ -2,6 +2,7 @@
 //! last seconds.
 
 mod dump;
+mod stream;
 
 use std::{
     collections::BTreeMap, fmt::Write as _, fs, net::SocketAddr, path::PathBuf, time::Duration,

@@ -15,15 +15,15 @@ use redis::{
 };
 use tokio::{
     fs::File,
-    io::{
-        AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _,
-        BufReader, copy,
-    },
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, copy},
     time::{Instant, sleep},
 };
 
-use super::{PORT, Redis, USER, failed, fields, number};
-use crate::{Archive, Result, disk::file, dumps::Dump, keep_alive::connect, server::parts};
+use super::{
+    Redis, failed, fields, number,
+    stream::{Stream, copy_keys, length},
+};
+use crate::{Archive, Result, disk::file, dumps::Dump};
 
 impl Redis {
     /// A connection for commands that may take long.
@@ -51,32 +51,13 @@ impl Redis {
             .await
     }
 
-    /// Asks for the data as a new copy does. The answer is `$LENGTH` and so many bytes, after `+OK` and empty lines.
+    /// Asks for the data as a new copy does. The answer is `$LENGTH` and so many bytes.
     async fn fetch(&self, addr: &str, to: &mut (dyn AsyncWrite + Send + Unpin)) -> io::Result<()> {
-        let mut server = BufReader::new(connect(parts(addr, PORT)).await?);
-        let mut answer = String::new();
-        let login = ["AUTH", USER, self.secret.expose()];
-        for words in [&login[..], &["REPLCONF", "rdb-only", "1"], &["SYNC"]] {
-            let command = Cmd::new().arg(words).get_packed_command();
-            server.write_all(&command).await?;
-            loop {
-                answer.clear();
-                (&mut server).take(MAX_LINE).read_line(&mut answer).await?;
-                if answer != "\n" {
-                    break;
-                }
-            }
-        }
-        let length = answer
-            .trim()
-            .strip_prefix('$')
-            .and_then(|it| it.parse().ok());
-        let length =
-            length.ok_or_else(|| io::Error::other(format!("it sent no dump, but {answer:?}")))?;
-        match copy(&mut server.take(length), to).await? == length {
-            true => Ok(()),
-            false => Err(io::ErrorKind::UnexpectedEof.into()),
-        }
+        let mut server = Stream::open(addr, &self.secret).await?;
+        server.ask(cmd("REPLCONF").arg(("rdb-only", 1))).await?;
+        let answer = server.ask(&cmd("SYNC")).await?;
+        server.copy(length(&answer, '$')?, to).await?;
+        to.flush().await
     }
 
     /// Replaces all keys and functions at `addr` by ours.
@@ -96,40 +77,25 @@ impl Redis {
         flush(other).await?;
         let restore = ("RESTORE", functions, "FLUSH");
         write(pipe().cmd("FUNCTION").arg(restore), other).await?;
+        let from = &mut Stream::open(&self.addr.to_string(), &self.secret).await?;
+        let to = &mut Stream::open(addr, &self.secret).await?;
         for database in fields(&keyspace).into_keys() {
-            let database = database.trim_start_matches("db");
-            cmd("SELECT").arg(database).exec_async(own).await?;
-            cmd("SELECT").arg(database).exec_async(other).await?;
-            let mut cursor = 0;
-            loop {
-                let (next, keys): (u64, Vec<Vec<u8>>) = cmd("SCAN")
-                    .arg((cursor, "COUNT", BATCH_KEYS))
-                    .query_async(own)
-                    .await?;
-                copy_in_batches(&keys, own, other).await?;
-                cursor = next;
-                if cursor == 0 {
-                    break;
-                }
-            }
+            copy_keys(database.trim_start_matches("db"), from, to).await?;
         }
         set_limits(&limits, 0, other).await?;
-        wait_for_sync(other).await
+        wait_for_sync(other, to).await
     }
 }
 
-/// Waits until the sync has the writes of this connection, unless the primary is alone. After a fail-over, it would lead with only some keys.
-async fn wait_for_sync(primary: &mut MultiplexedConnection) -> RedisResult<()> {
+/// Waits until the sync has the writes of both connections, unless the primary is alone. After a fail-over, it would lead with only some keys.
+async fn wait_for_sync(primary: &mut MultiplexedConnection, keys: &mut Stream) -> RedisResult<()> {
     let deadline = Instant::now() + MAX_REFUSED;
     while Instant::now() < deadline {
         let get = ("GET", "min-replicas-to-write");
         let (_, needed): (String, u64) = cmd("CONFIG").arg(get).query_async(primary).await?;
+        let wait = cmd("WAIT").arg((1, 1000)).clone();
         if needed == 0
-            || cmd("WAIT")
-                .arg((1, 1000))
-                .query_async::<u64>(primary)
-                .await?
-                > 0
+            || (wait.query_async::<u64>(primary).await? > 0 && keys.ask(&wait).await? != ":0")
         {
             return Ok(());
         }
@@ -273,6 +239,11 @@ impl Dump for Redis {
         let checked = async {
             let own = &mut self.connect_patiently(&self.addr.to_string()).await?;
             let other = &mut self.connect_patiently(addr).await?;
+            let memory: String = cmd("INFO").arg("memory").query_async(own).await?;
+            if number(&fields(&memory), "used_memory_functions") > MAX_FUNCTION_BYTES {
+                let why = "the backup has more than 16 MiB of functions: restore another one";
+                return Err(io::Error::other(why).into());
+            }
             let (own, other) = (version(own).await?, version(other).await?);
             if own.iter().zip(&other).any(|(own, other)| other < own) {
                 let why = "it is an older or another server than this host's: install the same version on all hosts";
@@ -290,64 +261,9 @@ impl Dump for Redis {
     }
 }
 
-/// Copies keys in batches of at most [`BATCH_BYTES`]. A larger value is a batch of its own.
-async fn copy_in_batches(
-    keys: &[Vec<u8>],
-    from: &mut MultiplexedConnection,
-    to: &mut MultiplexedConnection,
-) -> RedisResult<()> {
-    if keys.is_empty() {
-        return Ok(());
-    }
-    let mut sizes = pipe();
-    for key in keys {
-        sizes.cmd("MEMORY").arg(("USAGE", key, "SAMPLES", 0));
-    }
-    let sizes: Vec<Option<u64>> = sizes.query_async(from).await?;
-    let (mut first, mut bytes) = (0, 0);
-    for (index, size) in sizes.into_iter().map(Option::unwrap_or_default).enumerate() {
-        bytes += size;
-        if bytes > BATCH_BYTES && index > first {
-            copy_keys(&keys[first..index], from, to).await?;
-            (first, bytes) = (index, size);
-        }
-    }
-    copy_keys(&keys[first..], from, to).await
-}
-
-/// Copies keys with their times of expiry. Unlike `MIGRATE`, a script may exceed `maxmemory`: a backup of a full server must fit in again.
-async fn copy_keys(
-    keys: &[Vec<u8>],
-    from: &mut MultiplexedConnection,
-    to: &mut MultiplexedConnection,
-) -> RedisResult<()> {
-    let script = "#!lua flags=allow-oom\nreturn redis.call('RESTORE', KEYS[1], ARGV[1], ARGV[2], 'REPLACE', 'ABSTTL')";
-    let (mut expiries, mut values, mut restore) = (pipe(), pipe(), pipe());
-    for key in keys {
-        expiries.cmd("PEXPIRETIME").arg(key);
-        values.cmd("DUMP").arg(key);
-    }
-    let expiries: Vec<i64> = expiries.query_async(from).await?;
-    let values: Vec<Option<Vec<u8>>> = values.query_async(from).await?;
-    for ((key, expiry), value) in keys.iter().zip(expiries).zip(values) {
-        // The key may have expired meanwhile.
-        if let Some(value) = value {
-            restore
-                .cmd("EVAL")
-                .arg((script, 1, key, expiry.max(0), value));
-        }
-    }
-    match restore.is_empty() {
-        true => Ok(()),
-        false => write(&restore, to).await,
-    }
-}
-
-const ANSWER: Duration = Duration::from_secs(60);
+pub(super) const ANSWER: Duration = Duration::from_secs(60);
 /// How long a restore waits for a primary to take writes again. The sync may need all data anew.
-const MAX_REFUSED: Duration = Duration::from_secs(300);
-const PAUSE: Duration = Duration::from_millis(250);
-const MAX_LINE: u64 = 1024;
-/// About so many keys are listed at a time.
-const BATCH_KEYS: u32 = 500;
-const BATCH_BYTES: u64 = 4 << 20;
+pub(super) const MAX_REFUSED: Duration = Duration::from_secs(300);
+pub(super) const PAUSE: Duration = Duration::from_millis(250);
+/// The most bytes of a backup's functions. Unlike keys, they pass through our memory whole.
+const MAX_FUNCTION_BYTES: u64 = 16 << 20;

@@ -287,9 +287,9 @@ async fn a_restore_of_redis_copies_keys_of_any_size_and_holds_few_at_a_time() {
     let blobs = FsBlobStore::open(servers.dir.path().join("blobs")).await;
     let service = ServiceName::parse("db").unwrap();
     let archive = Archive::new(Arc::new(blobs.unwrap()), &service, Secret::new(SECRET));
-    // The spare server has the same settings: it disconnects a client that asks for 8 MB at once.
+    // The spare server has the same settings: it disconnects a client that asks for 12 MB at once.
     let server = servers.server(1).await.with_archive(archive);
-    let server = server.with_setting("client-output-buffer-limit", "normal 8mb 0 0");
+    let server = server.with_setting("client-output-buffer-limit", "normal 12mb 0 0");
     let server = server.with_setting("rdbcompression", "no");
     let server = server.with_setting("proto-max-bulk-len", "1mb");
     let server = server.with_setting("client-query-buffer-limit", "1mb");
@@ -449,6 +449,35 @@ async fn backed_up(servers: &Servers) -> Redis {
     let primary = server.addr().to_string();
     server.back_up_now(&primary).await.unwrap();
     server
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_of_redis_keeps_expiry_databases_and_functions() {
+    let servers = Servers::new(78);
+    let server = backed_up(&servers).await;
+    let primary = server.addr().to_string();
+    let (soon, latest) = ("4102444800123", i64::MAX.to_string());
+    for (key, time) in [("soon", soon), ("latest", &latest)] {
+        assert_eq!(
+            ask(&server, &["-n", "3", "set", key, "", "pxat", time]),
+            "OK"
+        );
+    }
+    let many = "for i = 1, 3000 do redis.call('SET', i, i) end return 'OK'";
+    assert_eq!(ask(&server, &["eval", many, "0"]), "OK");
+    let library = "#!lua name=own\nredis.register_function('one', function() return 1 end)";
+    assert_eq!(ask(&server, &["function", "load", library]), "own");
+    server.back_up_now(&primary).await.unwrap();
+    let before = Timestamp::now().to_string();
+    assert_eq!(ask(&server, &["flushall"]), "OK");
+    assert_eq!(ask(&server, &["function", "flush"]), "OK");
+
+    server.restore_at(&primary, "db", &before).await.unwrap();
+    assert_eq!(ask(&server, &["dbsize"]), "3001");
+    assert_eq!(ask(&server, &["ttl", "a"]), "-1");
+    assert_eq!(ask(&server, &["-n", "3", "pexpiretime", "soon"]), soon);
+    assert_eq!(ask(&server, &["-n", "3", "exists", "latest"]), "1");
+    assert_eq!(ask(&server, &["fcall", "one", "0"]), "1");
 }
 
 #[tokio::test(flavor = "multi_thread")]

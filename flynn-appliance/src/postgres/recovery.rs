@@ -525,9 +525,8 @@ impl<'s> Log<'s> {
 /// PostgreSQL cuts names to 63 bytes. With a longer name than this, `<name>.new` and `<name>.old` would be the same database, or the
 /// original itself.
 const MAX_NAME: usize = 61;
-/// The `restore_command`. Servers run it in their data directory.
-const RESTORE: &str =
-    "echo %f > ../asked && read found < ../told && test $found = yes && gunzip < ../log > %p";
+/// The `restore_command`. Servers run it in their data directory. They take a status of up to 125 for the end of the log.
+const RESTORE: &str = "echo %f > ../asked && read found < ../told && test $found = yes && { gunzip < ../log > %p || exit 200; }";
 /// The directories of spare servers: for a new cluster's first data, and for the restore of one database.
 const RESTORED: &str = "restored";
 pub(super) const PAST: &str = "past";

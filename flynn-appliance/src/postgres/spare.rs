@@ -149,6 +149,7 @@ impl Postgres {
 
 impl Connection {
     /// The owner's settings in `database` on which indexes, constraints and materialized views may depend, as an array.
+    /// It is bounded, because the owner can make it larger than our memory.
     pub(super) async fn settings_for_load(&self, database: &str) -> Result<String> {
         let settings = format!(
             "SELECT ARRAY(
@@ -156,7 +157,8 @@ impl Connection {
                  FROM pg_database, pg_db_role_setting, unnest(setconfig) AS setting, lower(split_part(setting, '=', 1)) AS name
                  WHERE datname = {} AND setdatabase IN (0, pg_database.oid) AND setrole IN (0, datdba)
                    AND (name IN ('timezone', 'datestyle', 'default_text_search_config') OR name LIKE '%.%')
-                 ORDER BY name, setrole DESC, setdatabase DESC)",
+                   AND octet_length(setting) <= 16384
+                 ORDER BY name, setrole DESC, setdatabase DESC LIMIT 1000)",
             escape_literal(database)
         );
         self.ask(&settings).await

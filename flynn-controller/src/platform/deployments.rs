@@ -59,14 +59,10 @@ impl Platform {
         self.store.check_not_deploying(&app).await?;
         let mut wanted = self.store.next_formation(&app, &release).await?;
         wanted.processes.retain(|name, _| release.has_scaled(name));
-        // A release that has served may always come back with the present counts.
-        let mut is_back = release.served_at.is_some() && !wanted.processes.is_empty();
         for (name, count) in &new.processes {
-            let is_known = wanted.processes.contains_key(name);
-            if !is_known && *count > 1 {
+            if !wanted.processes.contains_key(name) && *count > 1 {
                 self.check_second_job(&app, name).await?;
             }
-            is_back &= is_known;
             wanted.processes.entry(name.clone()).or_insert(*count);
         }
         // A deployment stops only the jobs of the current release.
@@ -101,10 +97,8 @@ impl Platform {
         let counts = &merged(&scaled.unwrap_or_default().processes, &wanted.processes);
         let demand = |measure| TeamUsage::of_formation(&state, &app, &release, counts, measure);
         let replaced = [&*release.id, current];
-        if !is_back {
-            self.check_share(&state, &app, demand(for_share), &replaced)
-                .await?;
-        }
+        self.check_share(&state, &app, demand(for_share), &replaced)
+            .await?;
         let jobs = demand(for_quota);
         self.check_quota(&admission, &app, jobs, &replaced).await?;
         let command = jobs.zip(command_usage(&app, &release), u64::max);

@@ -5,7 +5,10 @@ use std::sync::Arc;
 use flynn_controller::{
     auth::Caller,
     http::EventQuery,
-    model::{App, EventKind, JobState, Limits, NewDeployment, NewJob, Port, Release, ScaleRequest},
+    model::{
+        App, EventKind, JobState, Limits, NewDeployment, NewJob, Port, ProcessType, Release,
+        ScaleRequest,
+    },
 };
 use flynn_discovery::backend::{Key, Op};
 use flynn_sched::Group;
@@ -209,6 +212,34 @@ async fn an_app_has_no_more_jobs_than_it_may_whatever_release_they_are_of() {
         refused.to_string().contains("would have 2 jobs"),
         "{refused}"
     );
+}
+
+#[tokio::test]
+async fn a_rollback_does_not_bring_back_more_jobs_than_the_app_may_have() {
+    let mut world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let platform = world.platform.for_caller(Caller::holder("ci"));
+    let user = User::of(&mut world, platform.clone()).await;
+    let app = platform.create_app(App::named("shop")).await.unwrap();
+    user.says("-a shop share --jobs 3").await;
+    let mut first = release_of(&app, "ok");
+    let worker = ProcessType::command(["ok"]);
+    first.processes.insert("worker".to_owned(), worker);
+    let first = platform.create_release(first).await.unwrap();
+    platform.deploy("shop", &first.id).await.unwrap();
+    user.says("-a shop scale web=1 worker=2").await;
+    let second = platform.create_release(release_of(&app, "ok")).await;
+    let deployment = platform.deploy("shop", &second.unwrap().id).await.unwrap();
+    crate::deploy::ended(world.store(), &deployment).await;
+    user.says("-a shop scale web=3").await;
+
+    let refused = platform.deploy("shop", &first.id).await.unwrap_err();
+    assert!(
+        refused.to_string().contains("would have 5 jobs"),
+        "{refused}"
+    );
+    user.says("-a shop scale web=1").await;
+    platform.deploy("shop", &first.id).await.unwrap();
 }
 
 /// One record that cannot be read must not stop the platform.

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use flynn_sched::ClusterState;
+use flynn_sched::{ClusterState, Phase};
 use tokio::time::Instant;
 
 use super::Platform;
@@ -132,6 +132,15 @@ impl Platform {
         self.measure_within(BUSY_HOST_DEADLINE, state, &mut jobs)
             .await;
         scalers.readings.average(&mut jobs);
+        // A job may also crash because it is overloaded. Its load is unknown, and not zero.
+        let restarting = state.jobs().filter(|job| {
+            let is_back = job.status.phase == Phase::Starting && job.status.restarts > 0;
+            (is_back || job.status.phase == Phase::Restarting)
+                && !job.status.has_been_up()
+                && !job.is_stopping
+        });
+        let restarting = restarting.filter_map(|job| job_view::describe(state, job));
+        jobs.extend(restarting.filter(|job| ids.contains(&*job.app)));
         scalers.types.retain(|(app, _), _| ids.contains(&**app));
         let mut spent = BTreeMap::<_, Duration>::new();
         for app in apps {
@@ -195,7 +204,10 @@ impl Platform {
                 .cpu
                 .and_then(|cpu| cpu.limit)
                 .unwrap_or_default();
+            let key = (app.id.clone(), name.clone());
             if its.is_empty() || limit <= 0 {
+                // The time without jobs is no part of the cooldown.
+                scalers.types.insert(key, Scaler::new(now_ms));
                 continue;
             }
             let mut percent = 100.0 * Load::mean_millis(&used, present) / limit as f64;
@@ -203,7 +215,6 @@ impl Platform {
             if used.len() < its.len() || used.iter().all(|it| !it.is_up) {
                 percent = percent.max(f64::from(policy.cpu));
             }
-            let key = (app.id.clone(), name.clone());
             let scaler = match scalers.types.entry(key) {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(new) => {

@@ -159,16 +159,23 @@ struct Loaded {
 
 impl Loaded {
     async fn start(streams: FakeStreams, count: u32) -> Self {
+        Self::start_with(streams, "ok", count, count as usize).await
+    }
+
+    async fn start_with(streams: FakeStreams, command: &str, count: u32, up: usize) -> Self {
         let (world, streams) = (World::with_hosts(1).await, Arc::new(streams));
         let platform = world.platform_with(Arc::<FakeStreams>::clone(&streams));
         let controller = controller_of(platform.clone());
         let app = platform.create_app(App::named("blog")).await.unwrap();
-        let release = platform.create_release(release_of(&app, "ok")).await;
+        let release = platform.create_release(release_of(&app, command)).await;
         let release = release.unwrap();
         platform.set_release("blog", &release.id).await.unwrap();
         platform.scale(scale_to(&release, count)).await.unwrap();
-        world.until_up(&release, "web", count as usize).await;
-        let job = &platform.jobs("blog").await.unwrap()[0];
+        let are_up =
+            |state: &flynn_sched::ClusterState| crate::world::up(state, &release, "web") == up;
+        world.until("the jobs are up", are_up).await;
+        let jobs = platform.jobs("blog").await.unwrap();
+        let job = jobs.iter().find(|job| job.state == JobState::Up).unwrap();
         streams.write(&job.uuid, 1, "stdout", "busy");
         let policy = Autoscale {
             min: 1,
@@ -215,6 +222,12 @@ async fn jobs_of_unknown_load_let_an_app_grow_but_not_shrink() {
     let blog = Loaded::start(FakeStreams::new(), 2).await;
     assert_eq!(blog.count_after(5000).await, 3);
     let blog = Loaded::start(FakeStreams::new(), 6).await;
+    assert_eq!(blog.count_after(5000).await, 6);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_app_does_not_shrink_while_its_jobs_crash() {
+    let blog = Loaded::start_with(FakeStreams::new(), "survivor", 6, 1).await;
     assert_eq!(blog.count_after(5000).await, 6);
 }
 

@@ -197,6 +197,7 @@ impl World {
 }
 
 /// A release whose `web` does what its first argument says: `ok`, `sleep` (counts as up at once, not after 3 s), `crash`, `flap` (crashes after a second), `hang`,
+/// `survivor` (all jobs but the first wait for their restart),
 /// `finish`, `fail` (ends with status 3), `deaf` (never opens its port), `ahead` (`ok` on a host whose clock is an hour ahead) or
 /// `behind` (`flap` on a host whose clock is an hour behind).
 pub(crate) fn release_of(app: &App, behaviour: &str) -> Release {
@@ -282,8 +283,11 @@ pub(crate) async fn obey(host: Host, link: Arc<dyn HostLink>) {
                 ("once", false) if *first.get_or_insert_with(|| job.id.clone()) != job.id => {
                     Phase::Starting
                 }
+                ("survivor", false) if *first.get_or_insert_with(|| job.id.clone()) != job.id => {
+                    Phase::Restarting
+                }
                 // Without a time, so that deployments do not wait whether it stays up.
-                ("sleep" | "once", false) => {
+                ("sleep" | "once" | "survivor", false) => {
                     status.since_ms = 0;
                     Phase::Up
                 }

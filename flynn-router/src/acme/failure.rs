@@ -60,7 +60,12 @@ impl From<AcmeError> for Failure {
         let ignores_replaces = error.to_string().contains("replaces field mismatch");
         match error {
             AcmeError::Api(problem) => problem.into(),
-            AcmeError::Timeout(_) | AcmeError::Other(_) | AcmeError::Hyper(_)
+            // An authority that is down also answers with a page in place of JSON, or gives no nonce.
+            AcmeError::Timeout(_)
+            | AcmeError::Other(_)
+            | AcmeError::Hyper(_)
+            | AcmeError::Json(_)
+            | AcmeError::Str("error response from newNonce resource")
                 if !ignores_replaces =>
             {
                 let mut why = error.to_string();
@@ -128,6 +133,15 @@ mod tests {
         let busy = r#"{"type": "urn:ietf:params:acme:error:rateLimited", "status": 503}"#;
         let busy: Failure = serde_json::from_str::<Problem>(busy).unwrap().into();
         assert_eq!(busy.fault, Fault::Unreachable);
+    }
+
+    #[test]
+    fn an_authority_that_answers_with_a_page_is_down() {
+        let page = serde_json::from_str::<Problem>("<html>503").unwrap_err();
+        assert_eq!(
+            Failure::from(AcmeError::Json(page)).fault,
+            Fault::Unreachable
+        );
     }
 
     #[test]

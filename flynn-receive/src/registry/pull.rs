@@ -107,7 +107,7 @@ impl Registry {
             .arg(&digest_file)
             // A registry of this machine's own needs no certificate.
             .arg(format!("--src-tls-verify={}", !is_local(registry)))
-            .arg(format!("docker://{name}"))
+            .arg(format!("docker://{}", without_needless_tag(name)))
             .arg(format!("docker://{}/{}:{DEPLOYED}", own.addr, app.name));
         let launcher = Launcher {
             group: ProcessGroup::Own,
@@ -132,6 +132,15 @@ impl Registry {
     }
 }
 
+/// `IMAGE@DIGEST` for `IMAGE:TAG@DIGEST`, which Docker takes and `skopeo` refuses.
+fn without_needless_tag(name: &str) -> String {
+    let Some((image, digest)) = name.split_once('@') else {
+        return name.to_owned();
+    };
+    let tagged = image.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
+    format!("{}@{digest}", tagged.map_or(image, |(image, _)| image))
+}
+
 /// Is there no such program?
 fn is_missing(error: &BoxError) -> bool {
     let error = error.downcast_ref::<io::Error>();
@@ -144,5 +153,21 @@ pub(super) fn registry_of(name: &str) -> &str {
     match first.contains(['.', ':']) || first == "localhost" {
         true => first,
         false => DOCKER_HUB,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_digest_replaces_a_tag_but_no_port() {
+        for (name, expected) in [
+            ("a.test:1/shop:2@sha256:0", "a.test:1/shop@sha256:0"),
+            ("a.test:1/shop@sha256:0", "a.test:1/shop@sha256:0"),
+            ("shop:2", "shop:2"),
+        ] {
+            assert_eq!(without_needless_tag(name), expected);
+        }
     }
 }

@@ -24,7 +24,7 @@ use std::{
     fmt,
     fs::{self, File},
     io::{self, IsTerminal as _, Write},
-    os::fd::AsFd as _,
+    os::fd::{AsFd as _, AsRawFd},
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -202,7 +202,7 @@ pub async fn backup(
     Ok(())
 }
 
-async fn write<W: Write + Send>(
+async fn write<W: Write + AsRawFd + Send>(
     operator: &Operator,
     network: Network,
     to: W,
@@ -245,7 +245,9 @@ async fn write<W: Write + Send>(
         down: running::down(&state, Time::now().as_millis()),
         had_own_network: network != Network::Host,
     };
+    let output = PathBuf::from(format!("/proc/self/fd/{}", to.as_raw_fd()));
     let mut file = Writer::begin(to, passphrase, &head).await?;
+    file.path = output.is_file().then_some(output);
     file.json("store.json", &store).await?;
     let services = services(&state);
     file.json("services.json", &services).await?;

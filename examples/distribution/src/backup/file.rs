@@ -5,6 +5,7 @@ use std::{
     collections::BTreeSet,
     io::{self, BufReader, Read, Write},
     iter,
+    path::PathBuf,
 };
 
 use age::{
@@ -13,6 +14,7 @@ use age::{
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use flynn_controller::model::Time;
+use flynn_host::host::check_room;
 use flynn_sched::GroupId;
 use futures::{
     Stream, StreamExt as _, TryStreamExt as _,
@@ -30,6 +32,8 @@ pub(super) struct Writer<W: Write> {
     archive: Builder<StreamWriter<W>>,
     /// How much it holds.
     pub(super) bytes: u64,
+    /// The path of the output, if that is a file. Its disk may be that of the store.
+    pub(super) path: Option<PathBuf>,
 }
 
 /// The first thing in a backup.
@@ -46,6 +50,8 @@ pub(super) struct Head {
     pub(super) had_own_network: bool,
 }
 
+const HALF_OF_RESERVE: u64 = 512 << 20;
+
 /// The newest version of the format that is read, and the one that is written.
 pub(super) const VERSION: u32 = 1;
 
@@ -58,6 +64,7 @@ impl<W: Write + Send> Writer<W> {
         let mut writer = Self {
             archive: Builder::new(encrypted),
             bytes: 0,
+            path: None,
         };
         writer.json(HEAD, head).await?;
         Ok(writer)
@@ -83,6 +90,7 @@ impl<W: Write + Send> Writer<W> {
             let is_last = next.is_none();
             part.extend(next.unwrap_or_default());
             if is_last || part.len() >= PART {
+                self.check_room(part.len() as u64)?;
                 let mut header = Header::new_gnu();
                 header.set_size(part.len() as u64);
                 header.set_mode(0o600);
@@ -95,6 +103,18 @@ impl<W: Write + Send> Writer<W> {
             if is_last {
                 return Ok(());
             }
+        }
+    }
+
+    /// Refuses `bytes` more if they would take the half of a host's reserve that is kept for the store. A large backup leaves the
+    /// other half, too, so that no job is killed for it.
+    fn check_room(&self, bytes: u64) -> Result<()> {
+        let bytes = bytes + self.bytes.min(HALF_OF_RESERVE);
+        match self.path.as_ref().map(|path| check_room(path, bytes)) {
+            Some(Err(error)) if error.kind() == io::ErrorKind::StorageFull => bail!(
+                "the backup does not fit on its disk: write it to a larger one, or with `-` into a pipe"
+            ),
+            _ => Ok(()),
         }
     }
 

@@ -63,7 +63,11 @@ fn an_incomplete_backup_replaces_no_file() -> Result<()> {
     ensure!(fs::read(&file)? == b"complete", "it was replaced");
     refused(&output, &["has nothing of", "nightly.incomplete"])?;
     ensure!(file.with_extension("incomplete").exists(), "it is lost");
-    Ok(())
+
+    let small = cluster.dir().join("small");
+    fs::create_dir(&small)?;
+    let _disk = crate::faults::Mounted::new(&small, "size=4k")?;
+    refused(&back_up(&cluster, "small/nightly")?, &["does not fit"])
 }
 
 fn a_damaged_blob_does_not_stop_a_backup() -> Result<()> {

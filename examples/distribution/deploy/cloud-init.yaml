@@ -15,5 +15,7 @@ runcmd:
     curl -fsSLo /tmp/flynn.deb https://packages.example.test/flynn_0.2.0_amd64.deb
     apt-get install -y /tmp/flynn.deb
     for unit in postgresql mariadb redis-server; do systemctl disable --now "$unit" || true; done
+    # If the server's first address is a public one, set up the firewall of docs/three-servers.md before this line.
+    # Add `--network own` if the teams do not trust each other.
     flynn-host init --addr "$(hostname -I | cut -d ' ' -f 1)"
     systemctl enable --now flynn-host

@@ -1,6 +1,6 @@
 # Three servers in the default network of an AWS region, each in a zone of its own, and the platform on them:
 #
-#   aws cloudformation deploy --stack-name flynn --template-file cloudformation.yaml --parameter-overrides \
+#   aws cloudformation deploy --stack-name flynn --template-file cloudformation.yaml --disable-rollback --parameter-overrides \
 #       Package=https://… Domain=example.test Key=NAME
 #
 # This file only creates servers: do not update the stack. For other servers, see "Move to bigger servers" in docs/operators.md.
@@ -28,6 +28,11 @@ Parameters:
   Size:
     Type: String
     Default: t3.medium
+  Network:
+    Type: String
+    Description: With own, the jobs of different apps cannot reach each other. See docs/three-servers.md
+    AllowedValues: [host, own]
+    Default: host
   Image:
     Type: AWS::SSM::Parameter::Value<AWS::EC2::Image::Id>
     Default: /aws/service/debian/release/12/latest/amd64
@@ -84,7 +89,7 @@ Resources:
           apt-get update
           apt-get install -y /tmp/flynn.deb
           for unit in postgresql mariadb redis-server; do systemctl disable --now "$unit" || true; done
-          flynn-host init --id server1 --zone a --addr "$(hostname -I | cut -d ' ' -f 1)"
+          flynn-host init --id server1 --zone a --network ${Network} --addr "$(hostname -I | cut -d ' ' -f 1)"
           systemctl enable --now flynn-host
           for server in server2 server3; do
               join=$(flynn-host token)
@@ -93,7 +98,9 @@ Resources:
           done
           # cloud-init sets no HOME, and the admin key is saved there.
           export HOME=/root
-          flynn-host bootstrap -n 3 --timeout 900 --domain '${Domain}'
+          flynn-host bootstrap -n 3 --timeout 900 --domain '${Domain}' && status=SUCCESS || status=FAILURE
+          curl -fsS -X PUT -H 'Content-Type:' '${Bootstrapped}' \
+              -d "{\"Status\": \"$status\", \"Reason\": \"see /var/log/cloud-init-output.log on server1\", \"UniqueId\": \"bootstrap\", \"Data\": \"-\"}"
   Founded:
     Type: AWS::CloudFormation::WaitConditionHandle
   Joins:
@@ -137,6 +144,14 @@ Resources:
           join=$(echo '${Joins.Data}' | python3 -c 'import json, sys; print(json.load(sys.stdin)["server3"])')
           $join --id server3 --zone c
           systemctl enable --now flynn-host
+  Bootstrapped:
+    Type: AWS::CloudFormation::WaitConditionHandle
+  Platform:
+    Type: AWS::CloudFormation::WaitCondition
+    DependsOn: [Server2, Server3]
+    Properties:
+      Handle: !Ref Bootstrapped
+      Timeout: "1800"
 
 Outputs:
   Addresses:

@@ -96,7 +96,7 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     ///
     /// [`Error::Conflict`] names the first compare that does not hold; [`Error::LeaseLost`] when a put names a lease
     /// that is gone; [`Error::Invalid`] over one of the [`Limits`]: nothing is changed in these cases. [`Error::Unavailable`]: it was
-    /// certainly not carried out. [`Error::Unknown`] and [`Error::Storage`]: it may have been.
+    /// certainly not carried out. [`Error::Unknown`], [`Error::Storage`] and [`Error::Closed`]: it may have been.
     ///
     /// # Cancel safety
     ///

@@ -64,7 +64,7 @@ pub struct EtcdBackend {
 }
 
 impl EtcdBackend {
-    /// The cluster at `servers`, each `host:port`.
+    /// The cluster at `servers`, each `host:port`. Start them with `--grpc-keepalive-min-time=2s`, or they close quiet connections.
     ///
     /// # Errors
     ///

@@ -106,7 +106,7 @@ impl Repositories {
         Ok(this)
     }
 
-    /// The repository of an app, made anew if it is absent, damaged or shallow: it only saves clients from sending everything again. No push
+    /// The repository of an app, made anew if it is absent, damaged, shallow or full of tags: it only saves clients from sending everything again. No push
     /// may be under way.
     pub(crate) async fn of_app(&self, app_id: &str) -> Result<Repository> {
         let is_name = !app_id.is_empty()
@@ -289,18 +289,28 @@ async fn output_within(time: Duration, mut command: Command) -> Result<String> {
         // A clone leaves the download to another program.
         let _helpers = Group::of(&git, ProcessGroup::Own);
         let stderr = git.stderr.take().expect("standard error was asked for");
-        let (output, stderr) = tokio::join!(git.wait_with_output(), complaints(stderr));
-        io::Result::Ok((output?, stderr))
+        let stdout = git.stdout.take().expect("standard output was asked for");
+        let stdout = async move {
+            let mut text = Vec::new();
+            // The pipe closes afterwards, which ends a git that has more to say.
+            let mut stdout = stdout.take(MAX_OUTPUT_BYTES as u64 + 1);
+            stdout.read_to_end(&mut text).await.map(|_| text)
+        };
+        let (stdout, stderr) = tokio::join!(stdout, complaints(stderr));
+        io::Result::Ok((git.wait().await?, stdout?, stderr))
     };
-    let (output, stderr) = tokio::time::timeout(time, run)
+    let (status, stdout, stderr) = tokio::time::timeout(time, run)
         .await
         .map_err(|e| Error::upstream("git did not answer in time", e))?
         .map_err(|e| {
             let why = "git could not be run: install it (apt-get install git)";
             Error::upstream(why, e)
         })?;
-    if output.status.success() {
-        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+    if stdout.len() > MAX_OUTPUT_BYTES {
+        return Err(Error::misbehaved("git has written too much".to_owned()));
+    }
+    if status.success() {
+        return Ok(String::from_utf8_lossy(&stdout).into_owned());
     }
     let why = cause(&stderr);
     Err(Error::misbehaved(format!("git failed: {why}")))
@@ -373,6 +383,9 @@ pub(crate) const HOOK_DIR_VARIABLE: &str = "FLYNN_PUSH";
 
 /// How long a local git command may take.
 const GIT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The most bytes of a git command's output that are kept in memory: a list of some ten thousand refs.
+const MAX_OUTPUT_BYTES: usize = 1 << 20;
 
 /// How long a clone may take.
 const CLONE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -454,6 +467,24 @@ mod tests {
         git.stdin(fs::File::open(pack).unwrap());
         let error = output(git).await.unwrap_err().to_string();
         assert!(error.contains("Out of memory"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_repository_with_very_many_tags_is_made_anew() {
+        let dir = tempfile::tempdir().unwrap();
+        let repositories = Repositories::open(dir.path(), "/usr/bin:/bin", MAX_PUSH_BYTES);
+        let repositories = repositories.await.unwrap();
+        let repository = repositories.of_app("a").await.unwrap();
+        let blob = output(repository.git(["hash-object", "-w", "--stdin"]));
+        let blob = blob.await.unwrap();
+        for (count, is_kept) in [(100, true), (20_000, false)] {
+            let tags = (0..count).map(|n| format!("{} refs/tags/{n:020}\n", blob.trim()));
+            let tags: String = tags.collect::<Vec<_>>().concat();
+            fs::write(repository.path.join("packed-refs"), tags).unwrap();
+            let refs = repositories.of_app("a").await.unwrap().refs().await;
+            let refs = String::from_utf8(refs.unwrap()).unwrap();
+            assert_eq!(refs.contains("refs/tags/"), is_kept);
+        }
     }
 
     /// A small `.gitattributes` can keep `git archive` busy for hours.

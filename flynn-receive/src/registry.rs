@@ -31,7 +31,7 @@ use flynn_controller::{
 
 pub(crate) use self::{loopback::is_local, pull::ImageSource};
 use self::{
-    manifest::{MAX_BYTES, Manifest},
+    manifest::{MAX_BYTES, MAX_MANIFEST_BYTES, Manifest},
     uploads::Uploads,
 };
 use crate::{
@@ -287,7 +287,7 @@ async fn claim(blobs: &dyn BlobStore, app: &str, digest: Digest) -> Result<BlobI
 
 async fn read(blobs: &dyn BlobStore, digest: Digest) -> Result<Manifest> {
     let blob = blobs.get(&part(digest)?).await?;
-    Manifest::parse(blob.bytes(MAX_BYTES).await?)
+    Manifest::parse(blob.bytes(MAX_MANIFEST_BYTES).await?)
 }
 
 /// The tags of the app with this id, and the images that they name.

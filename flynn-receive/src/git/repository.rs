@@ -61,7 +61,7 @@ impl Repository {
         Ok(())
     }
 
-    /// Can git read all refs, has no killed git left a lock, and is the history whole? A client does not send the ancestors of the
+    /// Can git read all refs, are they not too many, has no killed git left a lock, and is the history whole? A client does not send the ancestors of the
     /// commits that we offer, and a push from a shallow clone has not brought them.
     pub(super) async fn is_sound(&self) -> bool {
         let has_lock = |dir| file_names(&self.path.join(dir)).any(|name| name.ends_with(".lock"));
@@ -70,6 +70,8 @@ impl Repository {
             && !self.path.join("shallow").exists()
             && !["", "refs/heads", "refs/pushed"].into_iter().any(has_lock)
             && output(refs).await.is_ok()
+            // Each push may add tags, and all of them are offered to the next.
+            && self.refs().await.is_ok()
     }
 
     /// Removes what killed pushes have received. No push may be under way.

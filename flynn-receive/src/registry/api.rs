@@ -18,7 +18,7 @@ use serde_json::json;
 
 use super::{
     Apps, Registry, SHA256, TAGS, claim, is_step,
-    manifest::{MAX_BYTES, Manifest},
+    manifest::{MAX_MANIFEST_BYTES, Manifest},
     part, read, tag, tags, tarreceive,
 };
 use crate::{
@@ -235,9 +235,12 @@ async fn put_manifest(
     request: Request,
 ) -> Result<Response, Refusal> {
     let app = registry.app(&name).await?;
-    let limit = usize::try_from(MAX_BYTES).unwrap_or(usize::MAX);
+    let limit = usize::try_from(MAX_MANIFEST_BYTES).unwrap_or(usize::MAX);
     let text = to_bytes(request.into_body(), limit).await;
-    let text = text.map_err(|e| Error::invalid("the manifest", e.to_string()))?;
+    let text = text.map_err(|_| {
+        let why = format!("it was cut off, or is larger than {} KiB", limit >> 10);
+        Error::invalid("the manifest", why)
+    })?;
     // The pusher may have held the body back until after the loss of the role, and have given the name to another app.
     if let Some(pusher) = pusher {
         check_developer(&pusher, &app.id, None).await?;

@@ -24,7 +24,7 @@ use tokio::{
 use super::{
     LATEST, Registry, SHA256, claim,
     loopback::basic_auth,
-    manifest::{MAX_BYTES, Manifest},
+    manifest::{MAX_BYTES, MAX_MANIFEST_BYTES, Manifest},
     pull::{DOCKER_HUB, ImageSource, registry_of},
 };
 use crate::{
@@ -107,7 +107,7 @@ struct Response {
 
 impl Remote<'_> {
     async fn manifest(&mut self, reference: &str) -> Result<Manifest> {
-        self.get(&format!("manifests/{reference}"), MAX_BYTES)
+        self.get(&format!("manifests/{reference}"), MAX_MANIFEST_BYTES)
             .await?;
         let text = self.read_body().await?;
         let expected = reference.strip_prefix(SHA256);

@@ -214,7 +214,10 @@ fn parse(digest: &str) -> Result<Digest> {
 /// Hosts mount no more layers.
 const MAX_PARTS: usize = 128;
 
-/// The most bytes of a manifest or a configuration.
+/// The most bytes of a manifest that a client sends or asks for: 2 KiB for each part. Hundreds of requests may each hold one.
+pub(super) const MAX_MANIFEST_BYTES: u64 = 256 << 10;
+
+/// The most bytes of a configuration, or of a manifest whose parts the collector must keep.
 pub(super) const MAX_BYTES: u64 = 4 << 20;
 
 #[cfg(test)]

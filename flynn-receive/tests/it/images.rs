@@ -147,6 +147,10 @@ async fn only_whole_images_are_taken() {
     let tag = "/v2/tiny/manifests/latest";
     refused(Method::PUT, tag, &manifest, "was not pushed").await;
     refused(Method::PUT, tag, "{}", "push it with a newer client").await;
+    let large = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&large, format!("{manifest}{}", " ".repeat(256 << 10))).unwrap();
+    let large = format!("@{}", large.path().display());
+    refused(Method::PUT, tag, &large, "larger than").await;
     refused(Method::GET, tag, "", "does not exist").await;
 
     let layer = registry.push("whole").await.unwrap();

@@ -1,11 +1,15 @@
 //! The filter for HTTP basic authentication.
 
-use std::{collections::VecDeque, sync::OnceLock, time::Instant};
+use std::{
+    collections::VecDeque,
+    sync::{Arc, OnceLock},
+    time::Instant,
+};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use sha2::{Digest as _, Sha256};
 use tokio::{
-    sync::{Mutex, Semaphore},
+    sync::{Mutex, Semaphore, oneshot},
     task::spawn_blocking,
     time::sleep,
 };
@@ -49,12 +53,12 @@ impl PasswordCheck {
     pub(super) async fn learn(
         &self,
         request: &HttpRequest<'_>,
-        owners_turn: &Mutex<()>,
+        owners_turn: &Arc<Mutex<()>>,
         now: Instant,
     ) {
         /// Allows one slow verification at a time for all routes.
         static PROCESSOR: Semaphore = Semaphore::const_new(1);
-        /// After a wrong guess, the owner's routes pause for this multiple of the time taken. So guessing at them uses at most a
+        /// After a wrong guess, or one whose client has left, the owner's routes pause for this multiple of the time taken. So guessing at them uses at most a
         /// quarter of a core, and other owners get their turn.
         const REST: u32 = 3;
         if self.right.get().is_some() {
@@ -69,14 +73,23 @@ impl PasswordCheck {
         if self.wrong.lock().contains(&digest) {
             return;
         }
-        let _owners_turn = owners_turn.lock().await;
+        let owners_turn = Arc::clone(owners_turn).lock_owned().await;
         let processor = PROCESSOR.acquire().await;
-        let started = tokio::time::Instant::now();
-        let fits = spawn_blocking(move || auth.fits(&shown)).await;
-        drop(processor);
-        match fits {
-            Ok(true) => drop(self.right.set(digest)),
-            Ok(false) | Err(_) => sleep(started.elapsed() * REST).await,
+        // In a task, which keeps both turns: a client that leaves drops this future, but does not stop the hashing.
+        let (tell, verified) = oneshot::channel();
+        tokio::spawn(async move {
+            let started = tokio::time::Instant::now();
+            let fits = spawn_blocking(move || auth.fits(&shown)).await;
+            let fits = fits.unwrap_or(false);
+            drop(processor);
+            if !fits || tell.is_closed() {
+                sleep(started.elapsed() * REST).await;
+            }
+            drop(owners_turn);
+            let _ = tell.send(fits);
+        });
+        if verified.await.unwrap_or(false) {
+            let _ = self.right.set(digest);
         }
     }
 }
@@ -123,7 +136,7 @@ fn shown(request: &HttpRequest<'_>) -> Option<Vec<u8>> {
 mod tests {
     use std::time::Duration;
 
-    use futures::{StreamExt as _, stream::FuturesOrdered};
+    use futures::{FutureExt as _, StreamExt as _, stream::FuturesOrdered};
 
     use super::*;
 
@@ -131,7 +144,7 @@ mod tests {
     async fn who_guesses_at_some_passwords_does_not_hold_up_those_of_other_routes() {
         let auth = BasicAuth::new("anna", "secret").unwrap();
         let now = tokio::time::Instant::now().into_std();
-        let owners = [(); 2].map(|()| Mutex::new(()));
+        let owners = [(); 2].map(|()| Arc::new(Mutex::new(())));
         // One route of the same owner, or six of another.
         for (guessed, owner) in [([0; 6], 0), ([0, 1, 2, 3, 4, 5], 1)] {
             let routes = [(); 7].map(|()| PasswordCheck::new(auth.clone()));
@@ -151,6 +164,27 @@ mod tests {
             }
             assert!(routes[6].right.get().is_some());
         }
+    }
+
+    #[tokio::test]
+    async fn a_client_that_leaves_does_not_free_the_turn_of_its_guess() {
+        let password = PasswordCheck::new(BasicAuth::new("anna", "secret").unwrap());
+        let now = tokio::time::Instant::now().into_std();
+        let headers = format!("Authorization: Basic {}\r\n", STANDARD.encode("anna:wrong"));
+        let (request, owner) = (request(&headers, 1), Arc::new(Mutex::new(())));
+        // Other tests may have the processor, and a guess that still waits for that has begun nothing.
+        let is_kept = async {
+            while password
+                .learn(&request, &owner, now)
+                .now_or_never()
+                .is_some()
+                || owner.try_lock().is_ok()
+            {
+                sleep(Duration::from_millis(1)).await;
+            }
+        };
+        let is_kept = tokio::time::timeout(Duration::from_secs(60), is_kept).await;
+        assert!(is_kept.is_ok(), "the turn is free while the hash runs");
     }
 
     fn request(headers: &str, client: u8) -> HttpRequest<'_> {
@@ -179,7 +213,7 @@ mod tests {
         let status = async |shown: &str, client: u8, now| {
             let headers = format!("Authorization: Basic {}\r\n", STANDARD.encode(shown));
             let request = request(&headers, client);
-            password.learn(&request, &Mutex::new(()), now).await;
+            password.learn(&request, &Arc::default(), now).await;
             password
                 .check(&request, now)
                 .map_or(200, |answer| answer.status)

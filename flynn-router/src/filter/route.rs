@@ -56,7 +56,7 @@ impl RouteFilters {
     pub(crate) async fn check(
         &self,
         request: &HttpRequest<'_>,
-        owners_turn: &Mutex<()>,
+        owners_turn: &Arc<Mutex<()>>,
         now: Instant,
     ) -> Option<HttpAnswer> {
         let mut filters = self.filters.iter();

@@ -23,7 +23,7 @@ use tokio::sync::Notify;
 pub(crate) struct OpenRequests {
     count: AtomicUsize,
     /// Held by the one whose password is verified against a slow hash.
-    pub(crate) password_turn: tokio::sync::Mutex<()>,
+    pub(crate) password_turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// Counts as one request, until it is dropped.

@@ -84,7 +84,7 @@ impl Worker<'_> {
                     }
                 }
                 // The order has expired, or belongs to another authority.
-                Err(AcmeError::Api(_)) => {}
+                Err(AcmeError::Api(_) | AcmeError::Json(_)) => {}
                 Err(error) => return Err(error.into()),
             }
             record.order = None;

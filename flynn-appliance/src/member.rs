@@ -480,13 +480,13 @@ impl Worker {
                 }
                 _ => {
                     let since = *unanswered_since.get_or_insert(now);
-                    // Nobody could take over, and a restart would break off the copies that writes wait for.
-                    let waits_for_sync =
-                        self.leads_alone() && self.local.role == Some(Role::Lead(Writes::Refused));
-                    self.is_silent = waits_for_sync;
+                    // Nobody could take over. A restart would only add an outage, and break off the copies that writes wait for.
+                    let is_alone =
+                        self.leads_alone() && matches!(self.local.role, Some(Role::Lead(_)));
+                    self.is_silent = is_alone;
                     // It must not name a sync by an old answer.
-                    self.local.link.take_if(|_| waits_for_sync);
-                    if since.elapsed() >= if waits_for_sync { SLOW } else { SILENCE } {
+                    self.local.link.take_if(|_| is_alone);
+                    if since.elapsed() >= if is_alone { SLOW } else { SILENCE } {
                         return Err(self.failed("answer", "it hangs, or is overloaded"));
                     }
                 }

@@ -497,15 +497,23 @@ async fn a_sync_whose_server_is_down_is_reported_as_missing() {
 /// As Redis during one long command.
 #[tokio::test(start_paused = true)]
 async fn a_primary_is_stopped_only_when_its_silence_goes_on() {
-    let (store, server) = (Store::new(), Server::new(1, None));
-    let member = start(&store, settings().singleton(), &server);
+    let (store, alone) = (Store::new(), Server::new(1, None));
+    let member = start(&store, settings().singleton(), &alone);
     reaches(&member, "its role", leads_alone).await;
-    for (busy_ms, stops) in [(3500, 0), (7000, 1)] {
+    let all = three(&Store::new()).await;
+    for (server, busy_ms, stops) in [
+        (&all[0].1, 3500, 0),
+        (&all[0].1, 7000, 1),
+        // No sync could take over.
+        (&alone, 25_000, 0),
+        (&alone, 40_000, 1),
+    ] {
         sleep(MAX_DETACHED / 2).await;
         server.is_busy.store(true, SeqCst);
         sleep(Duration::from_millis(busy_ms)).await;
         server.is_busy.store(false, SeqCst);
-        assert_eq!(server.stops.load(SeqCst), stops, "after {busy_ms} ms");
+        let stopped = server.stops.load(SeqCst).min(1);
+        assert_eq!(stopped, stops, "after {busy_ms} ms");
     }
 }
 

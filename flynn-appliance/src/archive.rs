@@ -95,7 +95,13 @@ impl Archive {
     ///
     /// When the store does not answer.
     pub async fn fork(blobs: &dyn BlobStore) -> Result<()> {
-        let name = BlobName::parse(format!("{FORKS}{:014}", now_ms()))?;
+        // The clock may be behind that of the last fork.
+        let forks = blob::list_all(blobs, ListOptions::prefix(FORKS)).await?;
+        let times = forks
+            .iter()
+            .filter_map(|it| it.name.as_str().strip_prefix(FORKS)?.parse().ok());
+        let time = times.fold(now_ms(), |time, last: u64| time.max(last.saturating_add(1)));
+        let name = BlobName::parse(format!("{FORKS}{time:014}"))?;
         blobs.put(&name, body_of(""), PutOptions::new()).await?;
         Ok(())
     }

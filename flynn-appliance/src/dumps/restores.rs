@@ -421,7 +421,7 @@ async fn attempt(
                 Some(_) => format!(". This cannot be undone; its last backup before is of {undo}"),
             };
             Err(Error::backup(format!(
-                "the database is restored only in part ({}): a member tries again{way_back}",
+                "the database is restored only in part ({}): a member tries again, but may give up, so repeat the restore until it succeeds{way_back}",
                 one_line(&error)
             )))
         }

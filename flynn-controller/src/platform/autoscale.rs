@@ -138,6 +138,8 @@ impl Platform {
             (is_back || job.status.phase == Phase::Restarting)
                 && !job.status.has_been_up()
                 && !job.is_stopping
+                // Some workers end by design, after a time or when their queue is empty.
+                && job.status.exit_status != Some(0)
         });
         let restarting = restarting.filter_map(|job| job_view::describe(state, job));
         jobs.extend(restarting.filter(|job| ids.contains(&*job.app)));

@@ -378,7 +378,7 @@ impl Rollout {
         let cause = cause.unwrap_or(match state.live {
             0 => "no host has taken it",
             _ if state.has_health_path => "it has not passed its health check, or its host still fetches its image; `flynn deployment timeout` gives it longer",
-            _ => "it is still starting, or does not listen on $PORT; `flynn deployment timeout` gives it longer",
+            _ => "it is still starting, or does not listen on 0.0.0.0:$PORT; `flynn deployment timeout` gives it longer",
         });
         let came_up = match state.up {
             0 => format!("`{name}` did not come up"),

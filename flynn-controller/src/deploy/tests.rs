@@ -282,7 +282,7 @@ fn too_long_a_step_ends_it_with_the_cause() {
                 live: 3,
                 ..TypeState::default()
             }),
-            "Only 1 of 3 jobs of `web` came up within 120 s: it is still starting, or does not listen on $PORT; `flynn deployment timeout` gives it longer",
+            "Only 1 of 3 jobs of `web` came up within 120 s: it is still starting, or does not listen on 0.0.0.0:$PORT; `flynn deployment timeout` gives it longer",
         ),
         (
             Some(TypeState {

@@ -259,7 +259,7 @@ async fn a_release_that_never_comes_up_is_rolled_back_when_its_time_is_over() {
     let events = ended(world.store(), &deployment).await;
     assert_eq!(
         events.last().unwrap().error,
-        "`web` did not come up within 5 s: it is still starting, or does not listen on $PORT; `flynn deployment timeout` gives it longer. The previous release is still running."
+        "`web` did not come up within 5 s: it is still starting, or does not listen on 0.0.0.0:$PORT; `flynn deployment timeout` gives it longer. The previous release is still running."
     );
     world.until_up(&old, "web", 1).await;
     world.until_up(&new, "web", 0).await;

@@ -135,8 +135,16 @@ async fn user(context: &Context, command: Option<UserCommand>) -> Result<()> {
             }
             about(&format!("a role of {name} for {place}"), USERS, revoked)?;
             note(&format!("Took the role of {name} for {place} away."));
-            // This fails for those who have just given up their own role.
-            let accounts = client.accounts().await.unwrap_or_default();
+            let accounts = client.accounts().await.unwrap_or_else(|error| {
+                // Those who have just given up their own role are refused.
+                if error
+                    .status()
+                    .is_none_or(|it| ![401, 403].contains(&it.as_u16()))
+                {
+                    note(&format!("{name} may have other roles: see `flynn user`."));
+                }
+                Vec::new()
+            });
             let grants = accounts.iter().filter(|it| it.name == name);
             for grant in grants.flat_map(|it| &it.grants) {
                 note(&format!("{name} is still {grant}."));

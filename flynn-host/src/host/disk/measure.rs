@@ -134,7 +134,7 @@ fn path_of(dirs: &[(Option<usize>, OsString)], index: usize) -> PathBuf {
     names.iter().rev().collect()
 }
 
-/// The size of deleted files that are still open or mapped, by job, from at most `max_files` descriptors and mappings of each.
+/// The size of deleted files that are still open or mapped, by job, from a bounded number of descriptors and mappings of each.
 fn unlinked(
     jobs_dir: &Path,
     containers: &[Container],
@@ -150,9 +150,11 @@ fn unlinked(
     let is_user = |pid: u32| fs::metadata(format!("/proc/{pid}")).is_ok_and(|it| it.uid() != 0);
     let of_users = processes.iter().filter(|(pid, _)| is_user(*pid));
     let of_users: HashSet<&JobId> = of_users.map(|(_, job)| *job).collect();
+    // A process has hundreds of mappings, so a quick scan takes more of them than of files.
+    let whole_budget = (max_files * 100).min(FULL_SCAN);
     let mut budgets = HashMap::new();
     for (pid, job) in processes {
-        let budget = budgets.entry(job).or_insert(max_files);
+        let budget = budgets.entry(job).or_insert(whole_budget);
         if *budget == 0 {
             continue;
         }

@@ -50,8 +50,6 @@ pub(super) struct Head {
     pub(super) had_own_network: bool,
 }
 
-const HALF_OF_RESERVE: u64 = 512 << 20;
-
 /// The newest version of the format that is read, and the one that is written.
 pub(super) const VERSION: u32 = 1;
 
@@ -106,10 +104,8 @@ impl<W: Write + Send> Writer<W> {
         }
     }
 
-    /// Refuses `bytes` more if they would take the half of a host's reserve that is kept for the store. A large backup leaves the
-    /// other half, too, so that no job is killed for it.
+    /// Refuses `bytes` more if they would take the room that a host keeps for its store.
     fn check_room(&self, bytes: u64) -> Result<()> {
-        let bytes = bytes + self.bytes.min(HALF_OF_RESERVE);
         match self.path.as_ref().map(|path| check_room(path, bytes)) {
             Some(Err(error)) if error.kind() == io::ErrorKind::StorageFull => bail!(
                 "the backup does not fit on its disk: write it to a larger one, or with `-` into a pipe"

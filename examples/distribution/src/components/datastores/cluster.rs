@@ -96,7 +96,9 @@ impl Cluster {
             .await?;
         let (service, app) = (&self.service, self.kind.name());
         let none = || {
-            anyhow::anyhow!("{service} has no primary: an admin sees why with `flynn -a {app} log`")
+            anyhow::anyhow!(
+                "{service} has no primary: try again in a minute; an admin sees why with `flynn -a {app} log`"
+            )
         };
         Ok(primary.ok_or_else(none)?.addr)
     }

@@ -207,9 +207,11 @@ impl Platform {
                 .and_then(|cpu| cpu.limit)
                 .unwrap_or_default();
             let key = (app.id.clone(), name.clone());
+            if present == 0 {
+                // The time at zero is no part of the cooldown.
+                scalers.types.insert(key.clone(), Scaler::new(now_ms));
+            }
             if its.is_empty() || limit <= 0 {
-                // The time without jobs is no part of the cooldown.
-                scalers.types.insert(key, Scaler::new(now_ms));
                 continue;
             }
             let mut percent = 100.0 * Load::mean_millis(&used, present) / limit as f64;

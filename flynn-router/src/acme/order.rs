@@ -83,11 +83,10 @@ impl Worker<'_> {
                         return Ok((order, key));
                     }
                 }
-                // The order has expired, or belongs to another authority.
+                // The order has expired, or belongs to another authority. If the authority is only down, no new order replaces it.
                 Err(AcmeError::Api(_) | AcmeError::Json(_)) => {}
                 Err(error) => return Err(error.into()),
             }
-            record.order = None;
         }
         let names = [Identifier::Dns(wanted.domain.to_string())];
         let mut new = NewOrder::new(&names);
